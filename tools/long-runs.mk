@@ -29,6 +29,9 @@ bench-startup: $(VENV) ## Compare the CPU time of commands and of a first merge 
 bench-age: $(VENV) ## Compare the start of peers after 1,000 and 10,000 rounds, in about 15 minutes at first (has bounds)
 	$(BIN)/python -m benchmarks.speed.age $(ARGS)
 
+bench-history: $(VENV) ## Compare memory and a late joiner's time after 10,000 and 100,000 rounds, in about 25 minutes (has bounds)
+	$(BIN)/python -m benchmarks.speed.age.long_history $(ARGS)
+
 NETWORK_BASELINES = $(if $(findstring --against,$(ARGS)),$(ARGS),flower hivemind)
 
 bench-networks: $(VENV) $(if $(findstring --validators,$(ARGS)),$(VALIDATOR)) $(if $(findstring flower,$(NETWORK_BASELINES)),$(MIGRATION)) $(if $(findstring hivemind,$(NETWORK_BASELINES)),$(HIVEMIND)) ## Compare round times behind NATs and on unequal links with Flower and hivemind, e.g. ARGS="open nat --against none" (has bounds)

@@ -72,6 +72,7 @@ def create_empty_dashboard_state(
 def load_local_dashboard_state(manifest: Path, home: Path, **display_args: Any) -> "DashboardState":
     """Create a dashboard state with the data from the peer's home directory, but without the swarm's history."""
     state = create_empty_dashboard_state(manifest, **display_args)
+    state.is_read_once = True
     state.read_home(home)
     return state
 

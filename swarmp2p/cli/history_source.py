@@ -223,6 +223,8 @@ class HistorySource:
         self.uses_record = True
         echo(f"Read the local record {self._path}{f', because {self._reason}' if self._reason else ''}.", err=True)
         summary = read_training_summary(self._home, self.manifest, record.history.view)
+        if start := record.describe_start(summary.rounds - summary.view.merged_rounds):
+            echo(start, err=True)
         echo(record.describe_end(summary.current_round), err=True)
         for item in dict.fromkeys(record.unverified()):
             echo(

@@ -10,7 +10,7 @@ from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.dashboard_state import dashboard_display_options, load_dashboard_state
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH, HistorySource, offline_option
-from swarmp2p.cli.signing import print_result, print_table
+from swarmp2p.cli.signing import print_long_result, print_result, print_table
 from swarmp2p.cli.swarm_selection import require_existing_home_if_given
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.core.errors import ConfigError, SwarmError
@@ -93,7 +93,8 @@ def audit_command(
 
     Reported metrics are checked against the members' signed transactions, and the blockchain is compared with the local
     record in your home directory. If the blockchain does not answer, the command audits that record instead. A
-    blockchain that is stored in your home directory is started for the audit.
+    blockchain that is stored in your home directory is started for the audit. If the record begins at a checkpoint, the
+    audit says which rounds it covers.
 
     With --deep, the audit also recomputes each aggregation whose updates are still in the home directory. A peer keeps
     updates if `keep_rounds` is set in the [local] section of its swarm.toml. The audit only reads the home directory,
@@ -128,7 +129,7 @@ def audit_command(
             archive = KuboStoreReader(content, ipfs, auth=read_ipfs_auth())
         terms = source.manifest
         recompute_merged_models(report, archive, evidence.config, rule_from_id(terms.rule), terms.max_abs)
-    print_result(as_json, report_to_json(report), *report.lines())
+    print_long_result(as_json, lambda: report_to_json(report), report.lines)
     ctx.exit(0 if report.passed else EXIT_AUDIT_MISMATCH)
 
 

@@ -254,7 +254,7 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
 @click.option(
     "--max-storage-mb",
     type=options.IntegerRange(1),
-    help="Keep the home directory below this size, by ending the local record of the swarm's history in time.",
+    help="Keep the home directory below this size, by dropping the oldest rounds from the local record.",
 )
 @click.option(
     "--export", type=options.OUTPUT_FILE_TYPE, help="Write the model to this file when training ends, as `export` does."

@@ -7,7 +7,7 @@ counts as new.
 
 import json
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial, wraps
 from pathlib import Path
@@ -24,6 +24,7 @@ from swarmp2p.cli.swarm_selection import require_existing_home
 from swarmp2p.common.files import write_text
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key, keccak256
+from swarmp2p.common.json_output import iter_json
 from swarmp2p.core.errors import ConfigError, NotAMember
 
 if TYPE_CHECKING:
@@ -49,8 +50,20 @@ def check_optional_home_directory(home: Path) -> Path:
 
 def print_result(as_json: bool, body: Any, *lines: str) -> None:
     """Print `body` as JSON if `as_json` is set, and the human-readable `lines` otherwise."""
-    for line in [json.dumps(body)] if as_json else lines:
-        echo(line)
+    print_long_result(as_json, lambda: body, lambda: lines)
+
+
+def print_long_result(as_json: bool, body: Callable[[], Any], lines: Callable[[], Iterable[str]]) -> None:
+    """Print as `print_result` does, but piece by piece. The values of a dictionary from `body` may be iterators."""
+    if not as_json:
+        for line in lines():
+            echo(line)
+        return
+    value = body()
+    is_long = isinstance(value, dict) and any(isinstance(each, Iterator) for each in value.values())
+    for piece in iter_json(value) if is_long else [json.dumps(value)]:
+        echo(piece, nl=False)
+    echo()
 
 
 def print_table(
@@ -58,7 +71,7 @@ def print_table(
     csv_file: Path | None,
     as_json: bool,
     *,
-    csv: Callable[[TableT], str],
+    csv: Callable[[TableT], str | Iterator[str]],
     body: Callable[[TableT], Any],
     lines: Callable[[TableT], Iterable[str]],
 ) -> None:
@@ -75,17 +88,18 @@ def print_table(
     if csv_file is not None:
         write_csv(csv(table), csv_file)
     else:
-        print_result(as_json, body(table), *lines(table))
+        print_long_result(as_json, partial(body, table), partial(lines, table))
 
 
-def write_csv(text: str, file: Path) -> None:
+def write_csv(text: str | Iterator[str], file: Path) -> None:
     """Write CSV text to `file`, or to standard output if `file` is `-`.
 
     Raises:
         ConfigError: If the file cannot be written.
     """
     if str(file) == "-":
-        echo_file_content(text)
+        for piece in [text] if isinstance(text, str) else text:
+            echo_file_content(piece)
     else:
         write_text(file, text)
         echo(f"Wrote {file}.")

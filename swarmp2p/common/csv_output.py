@@ -3,7 +3,7 @@
 import csv
 import io
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 _NUMBER_PATTERN = re.compile(r"[+-]?(?:\d++\.?\d*+|\.\d++)(?:[eE][+-]?\d++)?")
 _SPREADSHEET_FORMULA_START_PATTERN = re.compile(
@@ -25,3 +25,8 @@ def format_csv(rows: Iterable[Iterable[object]]) -> str:
         [escape_formulas(cell) if isinstance(cell, str) else cell for cell in row] for row in rows
     )
     return out.getvalue()
+
+
+def iter_csv(rows: Iterable[Iterable[object]]) -> Iterator[str]:
+    """Yield the lines of `format_csv`, for a table that is too long for memory."""
+    return (format_csv([row]) for row in rows)

@@ -385,7 +385,10 @@ def read_text(path: Path) -> str:
 
 
 def write_text(
-    path: Path, text: str, hint: str = "Choose another path.", error_class: type[SwarmError] = ConfigError
+    path: Path,
+    text: str | Iterator[str],
+    hint: str = "Choose another path.",
+    error_class: type[SwarmError] = ConfigError,
 ) -> None:
     """Write a UTF-8 text file. If the file is new, a failure leaves no file behind.
 
@@ -393,7 +396,11 @@ def write_text(
     """
     is_new = not os.path.lexists(path)
     try:
-        path.write_text(text, encoding="utf-8")
+        if isinstance(text, str):
+            path.write_text(text, encoding="utf-8")
+        else:
+            with path.open("w", encoding="utf-8") as file:
+                file.writelines(text)
     except BaseException as error:
         if is_new:
             path.unlink(missing_ok=True)

@@ -6,7 +6,7 @@ import contextlib
 import json
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -150,10 +150,11 @@ def _manifest_uses_training_script(path: Path) -> bool:
         return not founded  # The code that reads the draft will report what is wrong with it.
 
 
-def write_file_readable_by_others(path: Path, text: str | bytes) -> None:
+def write_file_readable_by_others(path: Path, text: str | bytes | Iterator[str]) -> None:
     """Write a file atomically, and make it readable by others as far as the umask allows."""
     with open_atomic_write(path, mode=0o666, temporary=path.with_name(f".{path.name}.part")) as file:
-        file.write(text.encode() if isinstance(text, str) else text)
+        for piece in [text] if isinstance(text, str | bytes) else text:
+            file.write(piece.encode() if isinstance(piece, str) else piece)
 
 
 def read_saved_command_state(path: Path) -> dict[str, Any]:

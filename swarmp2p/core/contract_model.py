@@ -687,8 +687,8 @@ class ContractModel(ContractState):
 
     def _roll_back(self, to_round: int) -> None:
         self._revert_if(self.phase == Phase.STOPPED, "WrongPhase")
-        older = {0, *self.lineage(self.head_round)} - {self.head_round}
-        self._revert_if(to_round not in older, "NotAnAncestor")
+        is_in_lineage = to_round == 0 or to_round in self.lineage(self.head_round)
+        self._revert_if(to_round == self.head_round or not is_in_lineage, "NotAnAncestor")
         self.head = self.model_of(to_round)
         self.head_round = self.judged_round = to_round
         self.judged_best = min(self.judged_best, to_round)

@@ -4,7 +4,7 @@ This module mirrors the Solidity contracts SwarmStorage and SwarmViews.
 """
 
 import copy
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableMapping
 from dataclasses import dataclass, field
 from typing import Self
 
@@ -179,7 +179,7 @@ class ContractState:
     addresses: dict[Address, bytes] = field(default_factory=dict)
     stakes: dict[Address, int] = field(default_factory=dict)
     """The stake of each owner, as the treasury's `stakeOf` would return it."""
-    results: dict[int, RoundResult] = field(default_factory=dict)
+    results: MutableMapping[int, RoundResult] = field(default_factory=dict)
     events: list[Event] = field(default_factory=list)
     version: int = 0
     """A counter that increases with every successful call."""

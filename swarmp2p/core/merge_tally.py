@@ -6,7 +6,9 @@ those rounds. For example, after the merges 1 to 4, a merge 6 with the parent 2 
 """
 
 from collections.abc import Iterable, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
+from itertools import islice
 
 from swarmp2p.core import contract_events as events
 from swarmp2p.core.types import Address, StopReason, ValidationReportFlag
@@ -67,9 +69,11 @@ class MergeTally:
     initial_improvements: int = 0
     improvements: int = 0
     uncounted_merges: int = 0
-    """The merges in earlier contracts that lead to the model, but are missing from the other counts."""
+    """The merges that lead to the model but are missing from the other counts, because their history is not known."""
     merge_runs: list[tuple[int, int, int]] = field(default_factory=list)
     """All rounds that have merged, as the arguments of ranges. The rounds 2, 4, 6 and 7 give (2, 7, 2) and (7, 8, 1)."""
+    first_numbered_round: int = 0
+    """The round before which `merge_runs` has only the right number of merges, and not their rounds."""
 
     @property
     def last_merged_round(self) -> int:
@@ -80,8 +84,34 @@ class MergeTally:
         """Count the contract's merges up to and including a round, with the discarded ones."""
         return sum(len(range(start, min(stop, round_ + 1), step)) for start, stop, step in self.merge_runs)
 
-    def restarted(self) -> "MergeTally":
-        return MergeTally([*self.discarded])
+    def restarted(self, start: "MergeTally | None" = None) -> "MergeTally":
+        """Return the tally with which to count the history again. `start` is that of a checkpoint at which it begins."""
+        if start is None:
+            return MergeTally([*self.discarded])
+        tally = deepcopy(start)
+        newly_discarded = [rounds for rounds in self.discarded if rounds not in start.discarded]
+        tally.discarded += newly_discarded
+        last_kept = min((first - 1 for first, _ in newly_discarded), default=start.head_round)
+        if last_kept < start.head_round:
+            tally._forget_merges(last_kept)
+        return tally
+
+    def _forget_merges(self, head_round: int) -> None:
+        """Leave all merges uncounted, because those after `head_round` cannot be subtracted."""
+        self.head_round = head_round
+        self.merges = 0
+        self.uncounted_merges = self.count_merges_until(head_round)
+        subtracted = 0
+        for first, last in sorted(self.discarded):
+            if subtracted < last < head_round:
+                self.uncounted_merges -= self.count_merges_until(last) - self.count_merges_until(
+                    max(subtracted, first - 1)
+                )
+                subtracted = last
+        self.members = {
+            owner: MemberTally(each.key, each.is_observer, each.has_left, each.expected_from, each.weight)
+            for owner, each in self.members.items()
+        }
 
     def return_to(self, round_: int) -> None:
         """Discard the merges after `round_`, if there are any."""
@@ -204,12 +234,17 @@ class MergeTally:
             self.initial_improvements = self.improvements
 
 
-def tally_events(history: Sequence[events.SwarmContractEvent], model_round: int) -> MergeTally:
-    """Count the merges that lead to the model of `model_round`, which is the head or one of its ancestors."""
-    tally = MergeTally()
-    tally.add(history)
+def tally_events(
+    history: Sequence[events.SwarmContractEvent], model_round: int, start: MergeTally | None = None, counted: int = 0
+) -> MergeTally:
+    """Count the merges that lead to the model of `model_round`, which is the head or one of its ancestors.
+
+    If the history begins at a checkpoint, `start` is its tally, which has `counted` the first events.
+    """
+    tally = MergeTally().restarted(start)
+    tally.add(islice(history, counted, None))
     tally.return_to(model_round)
     if tally.is_stale:
-        tally = tally.restarted()
-        tally.add(history)
+        tally = tally.restarted(start)
+        tally.add(islice(history, counted, None))
     return tally

@@ -90,9 +90,10 @@ class TrainingSummary:
         if not contract_round:
             initial = self._earlier.initial
             return 0 if initial is None else initial.number or None
-        if self._tally is not None and contract_round <= self._tally.last_merged_round:
-            merges = self._tally.count_merges_until(contract_round)
-            has_merged = merges > self._tally.count_merges_until(contract_round - 1)
+        tally = self._tally
+        if tally is not None and tally.first_numbered_round <= contract_round <= tally.last_merged_round:
+            merges = tally.count_merges_until(contract_round)
+            has_merged = merges > tally.count_merges_until(contract_round - 1)
             return self._earlier.merges + merges if has_merged else None
         if view.ballot and contract_round < view.round - 1:  # A vote may have discarded merges after that round.
             return None
@@ -105,7 +106,7 @@ class TrainingSummary:
         """Return the training's round that any of the contract's rounds was a part of, even if it has merged nothing."""
         if contract_round >= self.view.round and self.view.head_round != self.view.round:
             return self.rounds + 1
-        if self._tally is None or contract_round > self._tally.round:
+        if self._tally is None or not self._tally.first_numbered_round <= contract_round <= self._tally.round:
             return self.round_of_model(contract_round)
         return self._earlier.merges + self._tally.count_merges_until(contract_round - 1) + 1
 
@@ -139,5 +140,5 @@ def describe_uncounted_merges(tally: MergeTally | None) -> str:
         return ""
     return (
         f"The contributions leave out {tally.uncounted_merges} of this model's {tally.merges + tally.uncounted_merges} "
-        "rounds, whose history was not passed on from an earlier contract."
+        "rounds, whose history this member does not have."
     )

@@ -179,7 +179,7 @@ class SwarmPeer:
             ipfs: The API address of a Kubo node to which a public swarm's merged models are published, such as
                 "http://127.0.0.1:5001" or "/ip4/127.0.0.1/tcp/5001". Training continues while that node is down.
             max_storage_mb: The size in megabytes that the home should not exceed. The local record of the swarm's
-                history ends when it has used up its share, and training continues. By default, there is no limit.
+                history then keeps only the newest rounds. By default, there is no limit.
             mdns: Whether to find members on the local network by multicast DNS, after their addresses have changed. The
                 local setting `mdns` turns this on too.
             on_message: A function that receives progress messages about tickets and validators. By default, they are logged.

@@ -1,10 +1,16 @@
 """A swarm's history, rebuilt from its contract events: the rounds, the members, their metrics, and notable events."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, MutableMapping
+from collections.abc import Set as AbstractSet
+from copy import deepcopy
 from dataclasses import dataclass, field
+from itertools import compress, count, islice
+from typing import Any
 
+from swarmp2p.common.paged import PagedDict, PagedList
 from swarmp2p.control.terms.manifest import METRIC_FIXED_POINT_SCALE
 from swarmp2p.core import contract_events
+from swarmp2p.core.checkpoint import Checkpoint
 from swarmp2p.core.contract_state import OwnersByNodeKey
 from swarmp2p.core.merge_tally import MergeTally, tally_events
 from swarmp2p.core.types import Address, Digest, StopReason, ValidationReportFlag, iter_bits
@@ -88,29 +94,53 @@ class MemberRecord:
     """The round of the latest model that this member reported on, and the reported metric."""
 
 
+class RoundSet(AbstractSet[int]):
+    """A set of rounds that takes one byte for each round of the swarm, and iterates in ascending order."""
+
+    def __init__(self, rounds: Iterable[int]) -> None:
+        self._flags = bytearray()
+        for round_ in rounds:
+            self._flags += bytes(max(0, round_ + 1 - len(self._flags)))
+            self._flags[round_] = True
+
+    def __contains__(self, round_: object) -> bool:
+        return isinstance(round_, int) and 0 <= round_ < len(self._flags) and bool(self._flags[round_])
+
+    def __iter__(self) -> Iterator[int]:
+        return compress(count(), self._flags)
+
+    def __len__(self) -> int:
+        return self._flags.count(True)
+
+
 class SwarmHistory:
     """A swarm's history, built incrementally from its smart contract's events.
 
     Args:
         only_votes: Whether members report only whether a model improved or reached its target, without the metric's
             value.
+        is_paged: Whether to keep old rounds in temporary files. That suits a reader that passes over them only a few times.
     """
 
-    def __init__(self, *, only_votes: bool = False) -> None:
+    def __init__(self, *, only_votes: bool = False, is_paged: bool = False) -> None:
+        by_round: type[MutableMapping[int, Any]] = PagedDict if is_paged else dict
         self._only_votes = only_votes
-        self.rounds: dict[int, RoundRecord] = {}
-        self.reports: dict[int, dict[Address, MetricReport]] = {}
+        self.checkpoint: Checkpoint | None = None
+        """The state at which a history without the swarm's first rounds begins."""
+        self.rounds: MutableMapping[int, RoundRecord] = by_round()
+        self.reports: MutableMapping[int, dict[Address, MetricReport]] = by_round()
         """The members' reports on each merged model, keyed by the model's round. Round 0 is the genesis."""
         self.people: dict[Address, MemberRecord] = {}
         """All current and former members, keyed by owner address."""
-        self.happenings: list[MembershipOrLifecycleEvent] = []
+        self.happenings: PagedList[MembershipOrLifecycleEvent] = PagedList(is_frozen=True)
         """The notable events in chronological order."""
-        self.parents: dict[int, int] = {}
+        self.parents: MutableMapping[int, int] = by_round()
         """A map from each merged round to the round of the model that it trained from."""
         self.head_round = 0
         self.round = 0
-        self._round_by_digest: dict[Digest, int] = {}
-        self._events: list[contract_events.SwarmContractEvent] = []
+        self._events: PagedList[contract_events.SwarmContractEvent] = PagedList(is_frozen=True)
+        """The events after the checkpoint."""
+        self._ancestor_tally = MergeTally()
         self._tally = MergeTally()
         self._owners = OwnersByNodeKey()
         self._owner_by_index: dict[int, Address] = {}
@@ -120,15 +150,32 @@ class SwarmHistory:
 
     def tally(self, model_round: int) -> MergeTally:
         """Return the count of the merges that lead to the head or to one of its ancestors. The latter takes longer."""
-        return self._tally if model_round == self._tally.head_round else tally_events(self._events, model_round)
+        if model_round == self._tally.head_round:
+            return self._tally
+        if model_round != self._ancestor_tally.head_round or not self._ancestor_tally.round:
+            self._ancestor_tally = self._count_again(model_round)
+        return self._ancestor_tally
 
-    def lineage(self) -> set[int]:
-        """Return the rounds that produced the current global model and all merged models that it descends from."""
-        rounds, round_ = set[int](), self.head_round
-        while round_:
-            rounds.add(round_)
+    def _count_again(self, model_round: int) -> MergeTally:
+        return tally_events(self._events, model_round, None if self.checkpoint is None else self.checkpoint.tally)
+
+    def lineage(self) -> AbstractSet[int]:
+        """Return the rounds that produced the current global model and its ancestors, as far as the history has them."""
+        return RoundSet(self._iter_lineage())
+
+    def _iter_lineage(self) -> Iterator[int]:
+        round_ = self.head_round
+        while round_ in self.parents:
+            yield round_
             round_ = self.parents[round_]
-        return rounds
+
+    def _find_round_of_model(self, model: Digest) -> int:
+        """Return the latest round that has merged a model and leads to the head, or else 0."""
+        for round_ in self._iter_lineage():
+            if self.rounds[round_].merged == model:
+                return round_
+        results = {} if self.checkpoint is None else self.checkpoint.results
+        return max((round_ for round_, result in results.items() if result.merged == model), default=0)
 
     def merged_rounds(self) -> Iterator[RoundRecord]:
         """Return the rounds that produced a merged model, in ascending order, including those that the members later
@@ -181,43 +228,67 @@ class SwarmHistory:
 
     # Applying records
 
-    def apply_records(self, records: Iterable[contract_events.SwarmContractEvent]) -> None:
-        """Update the history with the next event records, which must be in chain order."""
-        for record in records:
+    def apply_records(
+        self, records: Iterable[contract_events.SwarmContractEvent], checkpoint: Checkpoint | None = None
+    ) -> None:
+        """Update the history with the next event records, which must be in chain order.
+
+        An empty history may begin at a `checkpoint`, to which the first records belong.
+        """
+        remaining = iter(records)
+        if checkpoint is not None:
+            self._begin_at(checkpoint, islice(remaining, checkpoint.event_count))
+        self._ancestor_tally = MergeTally()
+        for record in remaining:
             self._events.append(record)
             self._tally.add([record])
-            match record:
-                case contract_events.Updated():
-                    self._on_updated(record)
-                case contract_events.Opened():
-                    self._on_opened(record)
-                case contract_events.Sealed():
-                    round_record = self.rounds[record.round]
-                    round_record.sealed_at, round_record.slices, round_record.inputs = (
-                        record.block_timestamp,
-                        record.k,
-                        record.inputs,
-                    )
-                case contract_events.Merged():
-                    self._on_merged(record)
-                case contract_events.Reported():
-                    self._add_report(self.head_round, record.address, record.metric, record.flags, None)
-                case contract_events.Stopped():
-                    self._end_round()
-                    self._add_event(record, "stopped", reason=record.reason)
-                case contract_events.RolledBack():
-                    self._end_round()
-                    self.head_round = record.to_round
-                    self._add_event(record, "rolled_back", to_round=record.to_round)
-                case contract_events.Reopened():
-                    # The same model may have been merged twice, in which case either round will do.
-                    self.head_round = self._round_by_digest.get(record.head, 0)
-                    self._add_event(record, "reopened", to_round=self.head_round)
-                case _:
-                    self._on_membership_record(record)
+            self._apply(record)
         self._tally.return_to(self.head_round)
         if self._tally.is_stale:
-            self._tally = tally_events(self._events, self.head_round)
+            self._tally = self._count_again(self.head_round)
+
+    def _begin_at(self, checkpoint: Checkpoint, own_records: Iterable[contract_events.SwarmContractEvent]) -> None:
+        view = checkpoint.view
+        self.checkpoint = checkpoint
+        self._tally = deepcopy(checkpoint.tally)
+        self.head_round = (
+            checkpoint.results[view.round].parent_round if view.head_round == view.round else view.head_round
+        )
+        for record in own_records:
+            if isinstance(record, contract_events.Opened):  # The rounds of the earlier events are not known.
+                self.happenings = PagedList(is_frozen=True)
+            self._apply(record)
+
+    def _apply(self, record: contract_events.SwarmContractEvent) -> None:
+        match record:
+            case contract_events.Updated():
+                self._on_updated(record)
+            case contract_events.Opened():
+                self._on_opened(record)
+            case contract_events.Sealed():
+                round_record = self.rounds[record.round]
+                round_record.sealed_at, round_record.slices, round_record.inputs = (
+                    record.block_timestamp,
+                    record.k,
+                    record.inputs,
+                )
+            case contract_events.Merged():
+                self._on_merged(record)
+            case contract_events.Reported():
+                self._add_report(self.head_round, record.address, record.metric, record.flags, None)
+            case contract_events.Stopped():
+                self._end_round()
+                self._add_event(record, "stopped", reason=record.reason)
+            case contract_events.RolledBack():
+                self._end_round()
+                self.head_round = record.to_round
+                self._add_event(record, "rolled_back", to_round=record.to_round)
+            case contract_events.Reopened():
+                # The same model may have been merged twice, in which case either round will do.
+                self.head_round = self._find_round_of_model(record.head)
+                self._add_event(record, "reopened", to_round=self.head_round)
+            case _:
+                self._on_membership_record(record)
 
     def _on_membership_record(self, record: contract_events.SwarmContractEvent) -> None:
         match record:
@@ -311,7 +382,7 @@ class SwarmHistory:
             if owner in round_record.excluded:
                 self._add_event(record, "excluded", owner)
         self.parents[record.round] = record.parent_round
-        self._round_by_digest[record.merged] = self.head_round = record.round
+        self.head_round = record.round
 
     def _add_event(
         self, record: contract_events.SwarmContractEvent, kind: str, address: Address = b"", **fields: object

@@ -11,12 +11,15 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from importlib.resources import files
+from itertools import chain
 from typing import Any
 
 import jinja2
 from markupsafe import Markup
 
-from swarmp2p.common.csv_output import format_csv
+from swarmp2p.common.csv_output import format_csv, iter_csv
+from swarmp2p.common.json_output import iter_json
+from swarmp2p.common.paged import PagedList
 from swarmp2p.control.audit.report import AuditReport, report_to_json
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms import summary
@@ -75,7 +78,7 @@ def render_report(
     deviations: Sequence[str] = (),
     model: ModelDescription | None = None,
     validation: ExternalValidation | None = None,
-) -> dict[str, str]:
+) -> dict[str, str | Iterator[str]]:
     """Render the report's HTML page and its data files.
 
     Args:
@@ -87,7 +90,7 @@ def render_report(
         validation: The results of a study's validation sites.
 
     Returns:
-        The text of each file, keyed by file name.
+        The text of each file, keyed by file name. The files with a part for each round are iterators.
     """
     sites, members = results_by_site(state, public=True), _member_rows(state)
     rounds, plotted_members = _training_round_rows(state)
@@ -115,23 +118,21 @@ def render_report(
         for table in sites["statements"]
         for name, version in table["packages"].items()
     ]
-    data_files = (
-        table_files
-        | plot_files
-        | {
-            "tripod.csv": format_csv([("item", "topic", "section"), *checklist]),
-            "software.csv": format_csv([("site", "package", "version", "statement"), *packages]),
-            "terms.json": state.manifest.canonical().decode(),
-            "members.csv": _to_csv(members),
-            "rounds.csv": _to_csv(rounds),
-            "sites.csv": _to_csv(_site_metric_csv_rows(sites)),
-            "statements.json": _to_json(
-                {"tables": sites["statements"], "requests": requests, "own_budget": _privacy_budget_json(state)}
-            ),
-            "script_changes.json": _to_json(changes and [_script_change_json(state, change) for change in changes]),
-            "audit.json": _to_json(_redact_small_sample_counts(report_to_json(audit))),
-        }
-    )
+    data_files: dict[str, str | Iterator[str]] = {
+        **table_files,
+        **plot_files,
+        "tripod.csv": format_csv([("item", "topic", "section"), *checklist]),
+        "software.csv": format_csv([("site", "package", "version", "statement"), *packages]),
+        "terms.json": state.manifest.canonical().decode(),
+        "members.csv": _to_csv(members),
+        "rounds.csv": iter_csv(chain((row.keys() for row in rounds[:1]), (row.values() for row in rounds))),
+        "sites.csv": _to_csv(_site_metric_csv_rows(sites)),
+        "statements.json": _to_json(
+            {"tables": sites["statements"], "requests": requests, "own_budget": _privacy_budget_json(state)}
+        ),
+        "script_changes.json": _to_json(changes and [_script_change_json(state, change) for change in changes]),
+        "audit.json": _iter_audit_json(audit),
+    }
     template = jinja2.Environment(
         autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
@@ -167,7 +168,8 @@ def _overview_template_variables(state: DashboardState) -> JsonObject:
     assert view is not None
     training = state.summarize()
     best = training.best
-    times = [entry.merged_at for entry in history.merged_rounds() if entry.merged_at]
+    # The first day of a history with a checkpoint is unknown.
+    times = PagedList(each.merged_at for each in history.merged_rounds() if each.merged_at and not history.checkpoint)
     return {
         "manifest": manifest,
         "contract": to_hex(manifest.contract),
@@ -179,7 +181,7 @@ def _overview_template_variables(state: DashboardState) -> JsonObject:
         "end": SWARM_STOP_REASON_TEXTS[view.stop_reason].clause
         if view.phase is Phase.STOPPED and view.stop_reason in SWARM_STOP_REASON_TEXTS
         else None,
-        "days": " to ".join(dict.fromkeys(map(_format_date, times[:1] + times[-1:]))),
+        "days": " to ".join(dict.fromkeys(map(_format_date, [*times[:1], *times[-1:]]))),
         "block": view.block_number,
         "record": state.record,
         "record_end": state.record and state.record.describe_end(state.summarize().current_round),
@@ -240,7 +242,7 @@ def _member_rows(state: DashboardState) -> list[JsonObject]:
             else weights[owner],
             "merged updates": contributions[owner].merges,
             "updates in the best model": in_best[owner].merges if owner in in_best else 0,
-            "joined in round": max(1, joined.get(owner, 1)) if owner in departures else "",
+            "joined in round": max(1, joined[owner]) if owner in joined else "",
             "possible merges": contributions[owner].possible_merges,
             "share of the merges": show(owner, contributions[owner].merge_share),
             "share of the data": show(owner, contributions[owner].data_share),
@@ -251,7 +253,7 @@ def _member_rows(state: DashboardState) -> list[JsonObject]:
     ]
 
 
-def _training_round_rows(state: DashboardState) -> tuple[list[JsonObject], list[Address]]:
+def _training_round_rows(state: DashboardState) -> tuple[Sequence[JsonObject], list[Address]]:
     """Return a table row for each round that produced a merged model, and the members whose metric the rows include.
 
     Sites with few samples or a rare class are left out, because the discrete values of their metric would reveal the
@@ -283,7 +285,7 @@ def _training_round_rows(state: DashboardState) -> tuple[list[JsonObject], list[
         total = sum(entry.weight for entry in reports)
         return sum((entry.metric or 0) * entry.weight for entry in reports) / total if total else None
 
-    rows = [
+    rows = (
         {
             "round": entry["round"],
             "model": entry["model"],
@@ -302,8 +304,8 @@ def _training_round_rows(state: DashboardState) -> tuple[list[JsonObject], list[
         }
         for entry in rounds_json(state)["rounds"]
         if entry["model"]
-    ]
-    return rows, plotted_members
+    )
+    return PagedList(rows, is_frozen=True), plotted_members
 
 
 def _local_member_with_shared_metrics(state: DashboardState) -> Address | None:
@@ -334,8 +336,9 @@ def _render_curves_svg(
     state: DashboardState, rounds: Sequence[JsonObject], plotted_members: Sequence[Address]
 ) -> Markup | None:
     main = _member_column_name(state, plotted_members[0]) if state.manifest.only_votes and plotted_members else "swarm"
-    rows = [row for row in rounds if not row["left behind"] and row[main] is not None]
-    rows = [rows[index] for index in downsample_indices([row[main] for row in rows], MAX_CURVE_POINTS)]
+    plotted = PagedList((row for row in rounds if not row["left behind"] and row[main] is not None), is_frozen=True)
+    values = PagedList((row[main] for row in plotted), is_frozen=True)
+    rows = [plotted[index] for index in downsample_indices(values, MAX_CURVE_POINTS)]
     if len(rows) < 2:
         return None
     members = [
@@ -354,9 +357,9 @@ def _render_curves_svg(
 
 def _model_lineage_rows(rounds: Sequence[JsonObject]) -> list[JsonObject | None]:
     """Select the rounds whose models the report lists: the first few, the best one and the last few. None marks a gap."""
-    ancestors, rows = [row for row in rounds if not row["left behind"]], list[JsonObject | None]()
-    for index, row in enumerate(ancestors):
-        if len(ancestors) <= MAX_LISTED_MODELS or row["best"] or not 2 <= index < len(ancestors) - 4:
+    count, rows = sum(not row["left behind"] for row in rounds), list[JsonObject | None]()
+    for index, row in enumerate(row for row in rounds if not row["left behind"]):
+        if count <= MAX_LISTED_MODELS or row["best"] or not 2 <= index < count - 4:
             rows.append(row)
         elif rows[-1] is not None:
             rows.append(None)
@@ -456,6 +459,8 @@ def _limitations_section_sentences(
     model: ModelDescription,
 ) -> Iterator[str]:
     manifest, tables = state.manifest, {table["member"]: table for table in sites["statements"]}
+    if state.record is not None and (start := state.record.describe_start(state.earlier.merges)):
+        yield f"{start} The learning curves and the list of models leave out the earlier rounds."
     if state.record is not None and not state.record.is_complete:
         end = state.record.describe_end(state.summarize().current_round)
         yield f"These results come from a member's local record and may not be final. {end}"
@@ -503,12 +508,19 @@ def _limitations_section_sentences(
         yield "The swarm used a development blockchain, whose operator could have rewritten its history."
 
 
-def _redact_small_sample_counts(audit: JsonObject) -> JsonObject:
-    for entry in (update for round_ in audit["rounds"] for update in round_["inputs"]):
-        entry["weight"] = (
-            REDACTED_SMALL_COUNT_LABEL if entry["weight"] < MIN_CLASS_SIZE_TO_DISCLOSE else entry["weight"]
-        )
-    return audit
+def _iter_audit_json(audit: AuditReport) -> Iterator[str]:
+    body = report_to_json(audit)
+    yield from iter_json(
+        body | {"rounds": map(_redact_small_sample_counts, body["rounds"])}, indent=1, ensure_ascii=False
+    )
+    yield "\n"
+
+
+def _redact_small_sample_counts(round_: JsonObject) -> JsonObject:
+    for update in round_["inputs"]:
+        if update["weight"] < MIN_CLASS_SIZE_TO_DISCLOSE:
+            update["weight"] = REDACTED_SMALL_COUNT_LABEL
+    return round_
 
 
 def _to_json(value: Any) -> str:

@@ -28,7 +28,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, SwarmError
 from swarmp2p.core.handover import EarlierTraining
-from swarmp2p.core.merge_tally import MergeTally, tally_events
+from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.training_summary import ModelSummary, TrainingSummary
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file, parse_cid
@@ -119,7 +119,7 @@ class _HomeModels:
         self.summary: TrainingSummary | None = None
         if self.record is not None:
             history = self.record.history
-            self._tally = tally_events(history.records, history.view.head_round)
+            self._tally = history.tally(history.view.head_round)
             self.summary = TrainingSummary(history.view, history.config, self._earlier, self._tally)
         self.status: dict[str, Any] = read_status(source.folder, source.contract) or {}
         saved_swarm = read_saved_swarm(source.folder)
@@ -174,7 +174,7 @@ class _HomeModels:
         if self.record is None or self.summary is None:  # Then only an inherited model has a known round.
             return self._earlier.continue_tally(model.earlier, MergeTally())
         is_head = model.contract_round == self._tally.head_round
-        own = self._tally if is_head else tally_events(self.record.history.records, model.contract_round)
+        own = self._tally if is_head else self.record.history.tally(model.contract_round)
         return self.summary.count_contributions(model, own)
 
     def find_current(self, kind: ModelKind) -> Digest | None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.contributions import Contribution
@@ -41,22 +42,26 @@ def _find_sites_in_best_model(state: DashboardState) -> set[Address]:
     best = model.contract_round
     earlier = {} if model.earlier is None else model.earlier.tally.members
     inherited = {bytes.fromhex(owner) for owner, counts in earlier.items() if counts.merges > counts.unchanged_merges}
-    merges = [state.past.rounds[number] for number in state.past.lineage() if number <= best]
     contributions = contributions_to_best_model(state)
-    merged = inherited | {
-        owner
-        for owner, each in contributions.items()
-        if any(
-            owner in merge.submitted and owner not in merge.excluded and merge.number < (each.since_round or best + 1)
-            for merge in merges
+    merged = set(inherited)
+    if (checkpoint := state.past.checkpoint) is not None and best >= checkpoint.view.head_round:
+        counted = state.past.tally(best).members.items()
+        merged |= {bytes.fromhex(owner) for owner, counts in counted if counts.merges > counts.unchanged_merges}
+    for number in takewhile(lambda number: number <= best, state.past.lineage()):
+        merge = state.past.rounds[number]
+        merged.update(
+            owner
+            for owner in merge.submitted.keys() - merge.excluded
+            if owner in contributions and number < (contributions[owner].since_round or best + 1)
         )
-    }
     return merged - {owner for owner, each in contributions.items() if each.only_evaluates}
 
 
 def first_join_round_by_member(state: DashboardState) -> dict[Address, int]:
-    """Return the contract's round in which each member first joined."""
-    return {event.member: event.round for event in reversed(state.past.happenings) if event.kind == "joined"}
+    """Return the contract's round in which each member first joined, unless that was before a checkpoint."""
+    joined = {event.member: event.round for event in reversed(state.past.happenings) if event.kind == "joined"}
+    earlier = {} if state.past.checkpoint is None else state.past.checkpoint.tally.members
+    return {owner: round_ for owner, round_ in joined.items() if owner.hex() not in earlier}
 
 
 def first_training_round_by_member(state: DashboardState) -> dict[Address, int | None]:

@@ -1,10 +1,11 @@
 """Export of a swarm's round history as a text table, JSON, CSV or a plot."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.common.csv_output import format_csv
+from swarmp2p.common.csv_output import iter_csv
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.training_summary import TrainingSummary, describe_round
@@ -15,9 +16,10 @@ from swarmp2p.reporting.view_model import build_metric_curves
 
 
 def rounds_json(state: DashboardState) -> dict[str, Any]:
-    """Return all training rounds, including those that produced no merged model, as a JSON-serializable dictionary.
+    """Return all training rounds, including those that produced no merged model, as a dictionary for `iter_json`.
 
-    Times are Unix seconds, and members are identified by the Ethereum addresses of the accounts that own them.
+    Its `rounds` are an iterator. Times are Unix seconds, and members are identified by the Ethereum addresses of the
+    accounts that own them.
     """
     history = state.past
     summary = state.summarize()
@@ -30,12 +32,12 @@ def rounds_json(state: DashboardState) -> dict[str, Any]:
         "is_best_judged": summary.is_best_judged,
         "best_round": summary.best.round,
         "members": {to_hex(owner): state.member_name(owner) for owner in history.people},
-        "rounds": [_round_json(state, summary, record, lineage) for record in history.rounds.values()],
+        "rounds": (_round_json(state, summary, record, lineage) for record in history.rounds.values()),
     }
 
 
 def _round_json(
-    state: DashboardState, summary: TrainingSummary, record: RoundRecord, lineage: set[int]
+    state: DashboardState, summary: TrainingSummary, record: RoundRecord, lineage: AbstractSet[int]
 ) -> dict[str, Any]:
     reports = state.past.reports.get(record.number, {})
     return {
@@ -55,12 +57,16 @@ def _round_json(
     }
 
 
-def rounds_csv(state: DashboardState) -> str:
-    """Format the rounds as CSV, with one row per round and a column for each member's metric."""
+def rounds_csv(state: DashboardState) -> Iterator[str]:
+    """Yield the rounds as lines of CSV, with one row per round and a column for each member's metric."""
+    return iter_csv(_iter_csv_rows(state))
+
+
+def _iter_csv_rows(state: DashboardState) -> Iterator[list[object]]:
     data = rounds_json(state)
     columns = ["round", "model", "trained_from", "left_behind", "best", "updates", "excluded", "metric"]
     metric_columns = [f"metric {name or member}" for member, name in data["members"].items()]
-    rows: list[list[object]] = [[*columns, *metric_columns, "training_round"]]
+    yield [*columns, *metric_columns, "training_round"]
     for row in data["rounds"]:
         with_counts = row | {
             "updates": len(row["updates"]),
@@ -69,14 +75,14 @@ def rounds_csv(state: DashboardState) -> str:
             "best": int(row["best"]),
         }
         metrics = (row["metrics"].get(member) for member in data["members"])
-        rows.append([*map(with_counts.get, columns), *metrics, row["training_round"]])
-    return format_csv(rows)
+        yield [*map(with_counts.get, columns), *metrics, row["training_round"]]
 
 
 def format_rounds_as_text(state: DashboardState) -> Iterable[str]:
     """Yield the rounds as the lines of a human-readable table. It adds the contract's numbers if any of them differs."""
     data = rounds_json(state)
-    has_two_numbers = any(row["round"] != row["training_round"] for row in data["rounds"])
+    summary = state.summarize()
+    has_two_numbers = any(number != summary.round_in_progress(number) for number in state.past.rounds)
 
     def format_numbers(training_round: object, contract_round: object) -> str:
         return f"{training_round:>5}  {contract_round:>14}" if has_two_numbers else f"{training_round:>5}"
@@ -92,7 +98,7 @@ def format_rounds_as_text(state: DashboardState) -> Iterable[str]:
             f"{format_numbers(row['training_round'], row['round'])}  {_format_metric(row['metric']):>12}  {spread:>19}  "
             f"{merged:7}  {_format_duration(row):>7}  {_format_round_outcome(state, row, best_label)}"
         )
-    best = state.summarize().best
+    best = summary.best
     if best.is_trained and not best.contract_round:
         model = cid_text(best.digest, state.manifest.size)
         yield f"The {best_label} model is from an earlier contract: {describe_round(best.round)}, CID {model}."

@@ -7,6 +7,7 @@ can be derived.
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from heapq import nlargest
 
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.core.training_summary import describe_round
@@ -283,7 +284,7 @@ class _SiteResultsBuilder(ResultFormatter):
             entry.round for table in self._tables.values() for entry in table.says.results if entry.trained_by is None
         }
         reported_rounds |= {table.says.share.round for table in self._tables.values() if table.says.share is not None}
-        last_rounds = sorted(self._state.past.lineage(), reverse=True)[:RECENT_ROUNDS_IN_RESULTS_TABLE]
+        last_rounds = nlargest(RECENT_ROUNDS_IN_RESULTS_TABLE, self._state.past.lineage())
         for round_ in dict.fromkeys([self._best_round, *last_rounds]):
             if round_ not in reported_rounds:
                 continue

@@ -108,6 +108,8 @@ class DashboardState:
     """The state of the local node, which explains why `own` is not running."""
     read_at: float = 0.0
     """The Unix time at which the chain last answered."""
+    is_read_once: bool = False
+    """Whether a command reads the state once, so that old rounds need not stay in memory."""
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -121,10 +123,14 @@ class DashboardState:
         with self.writing():
             vars(self).update(vars(other), lock=self.lock, version=self.version, closed=self.closed)
 
+    def create_history(self) -> SwarmHistory:
+        """Return an empty history of this swarm."""
+        return SwarmHistory(only_votes=self.manifest.only_votes, is_paged=self.is_read_once)
+
     def set_history(self, history: SwarmStateAndHistory, record: Record | None = None) -> None:
         """Show a history that an audit has read from the chain, or from the local record `record`."""
-        past = SwarmHistory(only_votes=self.manifest.only_votes)
-        past.apply_records(history.records)
+        past = self.create_history()
+        past.apply_records(history.records, history.checkpoint)
         with self.writing():
             self.past, self.view, self.domain, self.record = past, history.view, history.domain, record
 
@@ -311,7 +317,7 @@ class ChainStateReader:
             return
 
         def apply_records() -> None:
-            history = SwarmHistory(only_votes=state.manifest.only_votes) if is_restarted else state.past
+            history = state.create_history() if is_restarted else state.past
             with state.writing():
                 history.apply_records(new_records)
                 state.past, state.view, state.domain, state.trouble = history, view, domain, ""

@@ -7,7 +7,7 @@ Those are the contract's rounds. The page shows the training's, which are beside
 """
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import pairwise
 from statistics import median
 from typing import Any, NamedTuple
@@ -168,9 +168,14 @@ def _latest_score_json(state: DashboardState, summary: TrainingSummary) -> JsonO
 
 
 def _record_notices(state: DashboardState) -> list[list[str]]:
-    if state.record is None or not state.record.is_complete:
+    if (record := state.record) is None:
         return []
-    return [["This page shows the local record of the finished swarm, because its blockchain is not available."]]
+    notices = [record.describe_start(state.earlier.merges)]
+    if record.is_complete:
+        notices.append(
+            "This page shows the local record of the finished swarm, because its blockchain is not available."
+        )
+    return [[notice] for notice in notices if notice]
 
 
 def _model_json(state: DashboardState, model: ModelSummary) -> JsonObject:
@@ -671,7 +676,7 @@ def _merged_model_row(
     summary: TrainingSummary | None,
     record: RoundRecord,
     lanes: Mapping[int, int],
-    lineage: set[int],
+    lineage: Container[int],
 ) -> dict[str, Any]:
     reports = state.past.reports.get(record.number, {})
     return _common_model_row_fields(state, summary, record.number, record.merged, lanes) | {

@@ -14,7 +14,7 @@ from swarmp2p import BlockingSwarmPeer, SwarmPeer
 from swarmp2p.control.audit import record_writer
 from swarmp2p.control.audit.chain_data import read_chain_data
 from swarmp2p.control.audit.record import ConfirmedHistory, load_record, record_path
-from swarmp2p.control.audit.record_file import RecordInvalid, RecordMissing, RecordTooNew, read_record_file
+from swarmp2p.control.audit.record_file import RecordInvalid, RecordMissing, RecordTooNew
 from swarmp2p.control.audit.record_writer import RecordWriter
 from swarmp2p.control.chain.history import event_name_of, read_logs
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
@@ -28,6 +28,7 @@ from swarmp2p.reporting.state import dashboard_state_from_record
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, LocalSwarm, local_swarm
 from tests.cli.in_process import swarmp2p
 from tests.cli.local_record_support import find
+from tests.control.audit.record_support import read_record_file
 from tests.peer.swarm_support import Average
 
 pytestmark = [
@@ -319,7 +320,7 @@ def test_a_damaged_record_is_kept_and_rebuilt_but_a_newer_one_is_left_alone(site
     site.catch_up()
     assert site.load().is_complete
     assert len([*site.path.parent.glob("*.old")]) == 1
-    site.edit(lambda lines: lines[0].update(version=2))
+    site.edit(lambda lines: lines[0].update(version=3))
     with pytest.raises(RecordTooNew):
         site.catch_up()
 
@@ -384,7 +385,7 @@ def test_a_reorganization_may_be_deeper_than_the_entries_in_memory(site, monkeyp
 def test_windows_do_not_grow_while_they_are_full_of_logs(site, monkeypatch):
     for name in ("FIRST_WINDOW_BLOCKS", "RESCANNED_BLOCKS", "LOGS_PER_WINDOW"):
         monkeypatch.setattr(f"swarmp2p.control.audit.record_writer.{name}", 1)
-    monkeypatch.setattr("swarmp2p.control.chain.log_scan.LOGS_PER_WINDOW", 1)
+    monkeypatch.setattr("swarmp2p.control.chain.history.LOGS_PER_WINDOW", 1)
     history = site.load().history
     site.path.unlink()
 

@@ -39,7 +39,7 @@ def test_names_of_classes_and_members_are_escaped_in_cells_and_headers():
     swarm = ToldSwarm(2, 1)
     board = swarm.board()
     board.names = {swarm.address(1): name}
-    for text in (predictions_to_csv([(name, [found])], lambda _: name), rounds_table.rounds_csv(board)):
+    for text in (predictions_to_csv([(name, [found])], lambda _: name), "".join(rounds_table.rounds_csv(board))):
         assert "ill;'=1+1;" in text
         assert formulas_in(text) == []
 

@@ -200,4 +200,4 @@ def report_of(board: DashboardState, finding: AuditDiscrepancy | None = None, **
         1, manifest.contract, manifest.digest, manifest.genesis, board.view.head, manifest.size, manifest.size
     )
     audit.finding = finding
-    return render_report(board, audit, **options)
+    return {name: "".join(text) for name, text in render_report(board, audit, **options).items()}

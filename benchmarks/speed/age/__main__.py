@@ -47,13 +47,13 @@ def measure_start(folder: Path, earlier_rounds: int) -> dict[str, Usage]:
         for name in HOMES:
             if processes.first(name, updates=earlier_rounds) is None:
                 raise SystemExit(f"The {name} has miscounted its {earlier_rounds} updates: {processes.messages()}")
-        _wait_until_idle(processes.pids)
+        wait_until_idle(processes.pids)
         founder, member = map(psutil.Process, processes.pids)
         (chain,) = founder.children()
-        return {FOUNDER: _read_usage(founder), CHAIN: _read_usage(chain), MEMBER: _read_usage(member)}
+        return {FOUNDER: read_usage(founder), CHAIN: read_usage(chain), MEMBER: read_usage(member)}
 
 
-def _wait_until_idle(pids: list[int]) -> None:
+def wait_until_idle(pids: list[int]) -> None:
     for _ in range(int(WAIT_TIMEOUT / IDLE_SECONDS)):
         before = cpu_seconds(pids)
         time.sleep(IDLE_SECONDS)
@@ -62,7 +62,7 @@ def _wait_until_idle(pids: list[int]) -> None:
     raise SystemExit(f"The processes are still busy after {WAIT_TIMEOUT} s.")
 
 
-def _read_usage(process: psutil.Process) -> Usage:
+def read_usage(process: psutil.Process) -> Usage:
     peak = re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{process.pid}/status").read_text())
     assert peak is not None
     return Usage(sum(process.cpu_times()[:2]), int(peak[1]) * 1024 / 1e6)

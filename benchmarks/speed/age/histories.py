@@ -17,12 +17,13 @@ from typing import Any
 
 import trio
 
+from benchmarks.speed.age.fast_forward import FastForward, read_counters
 from benchmarks.speed.age.member import FOUNDER, MEMBER
 from benchmarks.support.processes import Processes
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
-from swarmp2p.control.audit.record import load_record, record_path
+from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.audit.record_file import RecordEntry
 from swarmp2p.control.audit.record_writer import RecordWriter
 from swarmp2p.control.audit.transaction_checks import trim_transaction
@@ -47,14 +48,16 @@ HOMES = (FOUNDER, MEMBER)
 PORTS_FILE = "ports"
 _LOG_FIELDS = ("blockNumber", "blockHash", "transactionHash", "topics", "data", "blockTimestamp")
 _GAS_LIMIT = 1_000_000
+_ROUNDS_UNTIL_STEADY = 4
+"""The number of rounds that are executed before and after a fast forward."""
 _FEES = GasFeeOffer(None, 2 * GWEI, GWEI)
 
 
 @contextmanager
-def run_one_round(folder: Path) -> Iterator[Processes]:
+def run_one_round(folder: Path, *options: str) -> Iterator[Processes]:
     """Start the founder and the member in `folder`, and yield once both have loaded a new merged model."""
     ports = (folder / PORTS_FILE).read_text().split()
-    program = [sys.executable, "-m", "benchmarks.speed.age.member"]
+    program = [sys.executable, "-m", "benchmarks.speed.age.member", *options]
     with closing(Processes()) as processes:
         processes.start(FOUNDER, [*program, str(folder / FOUNDER), ports[0]])
         processes.wait_for("the founder's start", [FOUNDER], started=True)
@@ -66,8 +69,11 @@ def run_one_round(folder: Path) -> Iterator[Processes]:
     time.sleep(2)  # The chain exits after the founder.
 
 
-def generate_homes(folder: Path, sizes: Sequence[int]) -> None:
-    """Write both homes to `folder / str(rounds)` for each number of rounds in `sizes`, and audit their records."""
+def generate_homes(folder: Path, sizes: Sequence[int], *, executes: bool = True) -> None:
+    """Write both homes to `folder / str(rounds)` for each number of rounds in `sizes`.
+
+    Unless it `executes` all rounds, most of them come from `fast_forward`.
+    """
     growing = folder / "growing"
     shutil.rmtree(growing, ignore_errors=True)
     growing.mkdir(parents=True)
@@ -81,9 +87,8 @@ def generate_homes(folder: Path, sizes: Sequence[int]) -> None:
     for rounds in sorted(sizes):
         with chain_process(growing / FOUNDER / BUILTIN_BLOCKCHAIN_DIR) as url:
             view, domain = trio.run(_complete_record, url, manifest, record)
-        _add_rounds(growing, manifest, view, domain, rounds)
+        _add_rounds(growing, manifest, view, domain, rounds, executes=executes)
         shutil.copy(record, record_path(growing / MEMBER, manifest))
-        assert load_record(record, manifest).history.view.merged_rounds == rounds
         shutil.rmtree(folder / str(rounds), ignore_errors=True)
         shutil.copytree(growing, folder / "copy", dirs_exist_ok=True).rename(folder / str(rounds))
     shutil.rmtree(growing)
@@ -100,44 +105,73 @@ async def _complete_record(url: str, manifest: Manifest, record: Path) -> tuple[
         return view, await contract.domain()
 
 
-def _add_rounds(folder: Path, manifest: Manifest, view: View, domain: Digest, last_round: int) -> None:
+def _add_rounds(
+    folder: Path, manifest: Manifest, view: View, domain: Digest, last_round: int, *, executes: bool
+) -> None:
     keys = sorted((key_of(folder / home) for home in HOMES), key=lambda key: key.address)
-    with (
-        closing(EmbeddedChain(folder / FOUNDER / BUILTIN_BLOCKCHAIN_DIR, manifest.chain_id)) as chain,
-        record_path(folder / FOUNDER, manifest).open("ab") as record,
-    ):
-        player = _RoundPlayer(chain, manifest, domain, keys)
-        for round_ in range(view.round, last_round + 1):
-            record.write(player.play(round_, view.head if round_ == last_round else os.urandom(32)).encode())
-            if round_ % 500 == 0:
+    now = time.time()
+
+    @contextmanager
+    def open_chain() -> Iterator[tuple[EmbeddedChain, _RoundPlayer]]:
+        with closing(EmbeddedChain(folder / FOUNDER / BUILTIN_BLOCKCHAIN_DIR, manifest.chain_id, lambda: now)) as chain:
+            yield chain, _RoundPlayer(chain, manifest, domain, keys)
+
+    def generate_entries() -> Iterator[RecordEntry]:
+        first = view.round
+        if not executes:
+            with open_chain() as (chain, player):
+                for round_ in range(first, first + _ROUNDS_UNTIL_STEADY):
+                    counters, head = read_counters(chain, manifest.contract, keys), os.urandom(32)
+                    yield player.play(round_, head)
+                rounds = range(first + _ROUNDS_UNTIL_STEADY, last_round - _ROUNDS_UNTIL_STEADY)
+                yield from FastForward(chain, view, player, counters).write_rounds(rounds, head)
+            first = rounds.stop
+        with open_chain() as (_, player):
+            for round_ in range(first, last_round + 1):
+                yield player.play(round_, view.head if round_ == last_round else os.urandom(32))
+
+    with record_path(folder / FOUNDER, manifest).open("ab") as record:
+        for round_, entry in enumerate(generate_entries(), view.round):
+            record.write(entry.encode())
+            if round_ % 1000 == 0:
                 print(f"Generated round {round_:,}.", file=sys.stderr)
 
 
 class _RoundPlayer:
     """A sender of all transactions of a round."""
 
+    REPORT = METRIC_FIXED_POINT_SCALE, int(ValidationReportFlag.HAS_REPORT)
+
     def __init__(self, chain: EmbeddedChain, manifest: Manifest, domain: Digest, keys: Sequence[Key]) -> None:
         self._chain = chain
-        self._contract = manifest.contract
+        self.contract = manifest.contract
         self._domain = domain
-        self._keys = keys
+        self.keys = keys
         self._nonces = {key.address: chain.nonce(key.address) for key in keys}
 
     def play(self, round_: int, merged: Digest) -> RecordEntry:
         entry = RecordEntry([], {}, confirmed=True)
-        report = METRIC_FIXED_POINT_SCALE, int(ValidationReportFlag.HAS_REPORT)
-        self._mine([self._sign(key, "submitUpdate", round_, os.urandom(32), 1, *report) for key in self._keys], entry)
+        self._mine([self.sign_update(key, round_, os.urandom(32)) for key in self.keys], entry)
         sealed = next(log for log in entry.logs if event_name_of(log) == "Sealed")
         seal = decode_event_arguments(load_compiled_contract(), "Sealed", sealed)
-        slices, mask = [merged] * seal["k"], (1 << seal["k"]) - 1
-        attestation = Attestation(round_, seal["inputs"], 0, merged, tuple(slices), mask)
-        signatures = [(mask, key.sign(signing_digest(attestation, self._domain, keccak256))) for key in self._keys]
-        self._mine([self._sign(self._keys[round_ % 2], "finalize", round_, 0, merged, slices, signatures)], entry)
+        self._mine([self.sign_merge(round_, seal["inputs"], seal["k"], merged)], entry)
         return entry
+
+    def finalizer_of(self, round_: int) -> Key:
+        return self.keys[round_ % 2]
+
+    def sign_update(self, key: Key, round_: int, digest: Digest) -> bytes:
+        return self._sign(key, "submitUpdate", round_, digest, 1, *self.REPORT)
+
+    def sign_merge(self, round_: int, inputs: Digest, k: int, merged: Digest) -> bytes:
+        slices, mask = [merged] * k, (1 << k) - 1
+        digest = signing_digest(Attestation(round_, inputs, 0, merged, tuple(slices), mask), self._domain, keccak256)
+        signatures = [(mask, key.sign(digest)) for key in self.keys]
+        return self._sign(self.finalizer_of(round_), "finalize", round_, 0, merged, slices, signatures)
 
     def _sign(self, key: Key, function: str, *arguments: Any) -> bytes:
         data = load_compiled_contract().functions[function].encode(*arguments)
-        transaction = Transaction(self._nonces[key.address], self._contract, data, _GAS_LIMIT, _FEES)
+        transaction = Transaction(self._nonces[key.address], self.contract, data, _GAS_LIMIT, _FEES)
         self._nonces[key.address] += 1
         return transaction.sign(key.secret, self._chain.chain_id)
 

@@ -37,9 +37,9 @@ def test_a_home_stays_within_its_limit_and_the_founder_audits_every_round(tmp_pa
         print(f"largest home: {peak:.2f} MB with a limit of {LIMIT_MB}, {megabytes(large / 'home'):.2f} MB without")
         print({path.name: megabytes(path) for path in founder.folder.glob("*/*") if path.is_dir()})
         assert peak <= LIMIT_MB
-        assert device.said.count("local record of the swarm's history ends") == 1
         node.until("Saved the (best|latest) model")
         audit = founder("audit", "--offline")
         print(audit[-1500:])
         assert f"through {ROUNDS} aggregations" in audit.replace(",", "")
-        founder("audit", "swarm.toml", "--offline", "--home", small / "home")
+        assert "covers only the rounds from" in founder("audit", "swarm.toml", "--offline", "--home", small / "home")
+        assert f"{ROUNDS} rounds merged" in founder("status", "--home", small / "home").replace(",", "")

@@ -6,7 +6,7 @@ still available, and `report` holds the outcome. `transaction_checks` compares t
 signed transactions.
 
 Each peer also keeps a local record of the history. `record_file` defines its format, `record_writer` appends to it, and
-`record` reads and verifies it without the chain.
+`record` reads and verifies it without the chain. `record_start` lets it begin at a checkpoint instead of round 1.
 
 The checks are pure functions, so their input may come from any source. See docs/guides/results/audit.md.
 """

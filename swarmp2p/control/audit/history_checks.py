@@ -7,6 +7,7 @@ members' signatures, which cover each round's inputs, exclusions, slices and mer
 from dataclasses import fields
 
 from swarmp2p.common.identity import keccak256
+from swarmp2p.common.paged import PagedDict
 from swarmp2p.control.audit.chain_data import SwarmStateAndHistory
 from swarmp2p.control.audit.replay import ContractEventReplay
 from swarmp2p.control.audit.report import (
@@ -19,6 +20,7 @@ from swarmp2p.control.audit.transaction_checks import check_signed_calls
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.contract_events import Merged, Opened
 from swarmp2p.core.eip712 import Domain, domain_separator
+from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import cid_text
 
 
@@ -72,7 +74,13 @@ def _check_model_lineage(evidence: SwarmStateAndHistory) -> None:
     the initial model.
     """
     view, size = evidence.view, evidence.config.size
-    opened = {record.round: record.head for record in evidence.records if isinstance(record, Opened)}
+    opened: PagedDict[Digest] = PagedDict(is_frozen=True)
+    merged: PagedDict[Digest] = PagedDict(is_frozen=True)
+    for record in evidence.records:
+        if isinstance(record, Opened):
+            opened[record.round] = record.head
+        elif isinstance(record, Merged):
+            merged[record.round] = record.merged
     round_, digest = view.head_round, view.head
     while round_:
         result = evidence.results.get(round_)
@@ -92,6 +100,5 @@ def _check_model_lineage(evidence: SwarmStateAndHistory) -> None:
         cid_text(evidence.config.genesis, size),
         cid_text(digest, size),
     )
-    merged = {record.round for record in evidence.records if isinstance(record, Merged)}
-    for round_ in sorted(evidence.results.keys() - merged):
+    if round_ := min((each for each in evidence.results if each not in merged), default=0):
         raise_discrepancy(round_, "contract event Merged", "one", "none")

@@ -5,8 +5,12 @@ Members may delete updates after they are merged, so missing files are reported 
 """
 
 import hashlib
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from functools import partial
+from itertools import chain
+from operator import attrgetter
 
 from swarmp2p.control.audit.report import (
     AuditedTrainingRound,
@@ -22,7 +26,7 @@ from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, InvalidUpda
 from swarmp2p.core.mask_groups import find_member_positions_per_group
 from swarmp2p.core.model_slices import chunk_range_of_slice
 from swarmp2p.core.tensor_schema import HEADER_LENGTH_PREFIX_BYTES, ModelFileSchema, parse_header_length, parse_schema
-from swarmp2p.core.types import Digest
+from swarmp2p.core.types import NO_DIGEST, Digest
 from swarmp2p.dataplane.content.read_only_store import StoreDirectoryReader
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, cid_text, leaf_at, root, slice_digest
 from swarmp2p.ml.merge.rule import RoundInputs, Rule
@@ -42,8 +46,8 @@ def recompute_merged_models(
     recomputer = _MergedModelVerifier(content, config, rule, max_abs)
     with report.capture_finding():
         recomputer.verify_model(0, "initial model", config.genesis)
-        for round_report in report.rounds:
-            round_report.content = recomputer.recompute_round(round_report, report)
+        for position, round_report in enumerate(report.rounds):
+            report.rounds[position] = replace(round_report, content=recomputer.recompute_round(round_report, report))
 
 
 class _MergedModelVerifier:
@@ -142,11 +146,10 @@ class _MergedModelVerifier:
                 raise_discrepancy_if_unequal(
                     round_report.round, f"signed digest of slice {slice_} of the aggregated model", attested, actual
                 )
-        if self._schema is None:
-            models = [report.genesis, *(other.merged for other in report.rounds)]
-            if self._config.update_schema == self._config.schema:
-                models += [update.digest for update in round_report.included]
-            self._schema = self._find_schema(models)
+        if self._schema is None and round_report.round == report.rounds[0].round:
+            self._schema = self._find_schema(chain([report.genesis], (other.merged for other in report.rounds)))
+        if self._schema is None and self._config.update_schema == self._config.schema:
+            self._schema = self._find_schema(update.digest for update in round_report.included)
         heads = self._ancestor_models(round_report, report)
         slice_leaves = [self._merge_slice(round_report, heads, slice_, result) for slice_ in range(round_report.k)]
         self._compare_with_attested(round_report, slice_leaves)
@@ -170,12 +173,14 @@ class _MergedModelVerifier:
         """Return the earlier models that the aggregation rule takes as input: the one that the round trained from, its
         parent, and so on.
         """
-        rounds = {other.round: other for other in report.rounds}
         heads, number = [round_report.parent], round_report.parent_round
         while len(heads) < self._rule.heads:
-            ancestor = rounds.get(number)
-            heads.append(self._config.genesis if ancestor is None else ancestor.parent)
-            number = 0 if ancestor is None else ancestor.parent_round
+            ancestor = report.rounds[bisect_left(report.rounds, number, key=attrgetter("round"))]
+            if ancestor.round == number:
+                heads.append(ancestor.parent)
+                number = ancestor.parent_round
+            else:  # A model before a checkpoint is unknown, and so counts as a missing file.
+                heads.append(NO_DIGEST if number else self._config.genesis)
         return heads[: self._rule.heads]
 
     def _merge_slice(

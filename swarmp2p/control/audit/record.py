@@ -4,29 +4,38 @@ The file may come from another site, so nothing in it is trusted. It holds only 
 state is derived by replaying them, as in an audit.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 
 from swarmp2p.common.home import RECORD_FOLDER
 from swarmp2p.common.identity import keccak256
-from swarmp2p.control.audit.chain_data import SwarmStateAndHistory
+from swarmp2p.common.paged import PagedList
+from swarmp2p.control.audit.chain_data import DecodedLogs, SwarmStateAndHistory
 from swarmp2p.control.audit.record_file import (
     REPLACE_RECORD_HINT,
     RecordEntry,
     RecordInvalid,
+    iter_entries,
     missing_record_error,
-    read_record_file,
+    read_salt,
     reject_malformed_record,
 )
 from swarmp2p.control.audit.replay import ContractEventReplay
-from swarmp2p.control.audit.report import AuditDiscrepancy, AuditReport, format_value_for_display
-from swarmp2p.control.audit.transaction_checks import check_signed_calls, recover_signed_calls
+from swarmp2p.control.audit.report import (
+    AuditDiscrepancy,
+    AuditReport,
+    format_value_for_display,
+    raise_discrepancy_if_unequal,
+)
+from swarmp2p.control.audit.transaction_checks import check_signed_calls
 from swarmp2p.control.chain.history import decode_logs
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.contract_events import EnrolCall, ExecuteCall, KeyNamed, Left, Opened, SwarmContractEvent
 from swarmp2p.core.contract_model import Block, ContractModel
+from swarmp2p.core.contract_state import OwnersByNodeKey
 from swarmp2p.core.eip712 import Domain, domain_separator
 from swarmp2p.core.round_rules import best_model
 from swarmp2p.core.types import Digest, Phase
@@ -68,13 +77,25 @@ class Record:
 
     @property
     def lineage(self) -> tuple[Digest, ...]:
-        """The initial model, followed by each merged model that leads to the latest one."""
-        return (self.audit.genesis, *(item.merged for item in self.audit.lineage))
+        """The initial model, followed by each merged model that leads to the latest one, as far as the record has it."""
+        models, round_ = [], self.history.view.head_round
+        while round_:
+            result = self.history.results[round_]
+            models.append(result.merged)
+            round_ = result.parent_round
+        return (self.audit.genesis, *reversed(models))
 
     @property
     def best(self) -> Digest:
         """The best model according to the members' reports, or the latest one if there were too few reports."""
         return best_model(self.history.view, self.history.config.contracts)
+
+    def describe_start(self, earlier_merges: int = 0) -> str:
+        """Say in which round of the training a record with a checkpoint begins, or return "" if it has all rounds."""
+        if (checkpoint := self.history.checkpoint) is None:
+            return ""
+        round_ = earlier_merges + checkpoint.view.merged_rounds + (checkpoint.view.phase is not Phase.STOPPED)
+        return f"The record begins at a checkpoint in round {round_}, and does not prove what happened before."
 
     def describe_end(self, training_round: int | None = None) -> str:
         """Say in one sentence at which round the record ends, and whether it is incomplete.
@@ -111,8 +132,8 @@ def record_path(home: Path, manifest: Manifest) -> Path:
 def load_record(path: Path, manifest: Manifest) -> Record:
     """Read a record from any source and verify it without the chain. This call blocks.
 
-    A record with decisions of wallet contracts is rejected, because anyone could have invented them. Signatures do not
-    cover block times, and cannot show that nothing happened after the record's end.
+    A record with a checkpoint or with decisions of wallet contracts is rejected, because anyone could have invented
+    those. Signatures do not cover block times, and cannot show that nothing happened after the record's end.
 
     Raises:
         RecordMissing: If there is no record, or it holds no history yet.
@@ -120,6 +141,11 @@ def load_record(path: Path, manifest: Manifest) -> Record:
         RecordInvalid: If the record is damaged, was altered, belongs to another swarm, or cannot be fully verified.
     """
     record = load_own_record(path, manifest)
+    if record.history.checkpoint is not None:
+        raise RecordInvalid(
+            f"The record {path} does not prove the rounds before round {record.audit.first_round}.",
+            "Use the record of a member that has kept the whole history, such as the founder.",
+        )
     if unverified := next(record.unverified(), None):
         raise RecordInvalid(
             f"The record {path} does not prove {unverified}.",
@@ -129,36 +155,44 @@ def load_record(path: Path, manifest: Manifest) -> Record:
 
 
 def load_own_record(path: Path, manifest: Manifest) -> Record:
-    """Read and verify a record as `load_record` does, but accept the decisions that `Record.unverified` lists."""
-    file, config = read_record_file(path, manifest), manifest.config()
-    if not file.entries:
-        raise missing_record_error(path)
-    chain_id, contract = manifest.chain_id, manifest.contract
+    """Read and verify a record as `load_record` does, but accept a checkpoint and what `Record.unverified` lists."""
+    salt = read_salt(path, manifest)
+    record, _ = audit_entries(path, manifest, salt, (entry for _, entry in iter_entries(path, manifest)))
+    return record
+
+
+def audit_entries(
+    path: Path, manifest: Manifest, salt: Digest, entries: Iterable[RecordEntry]
+) -> tuple[Record, ContractModel]:
+    """Verify the first `entries` of the record at `path`, and return them with the contract's state after them."""
+    chain_id, contract, config = manifest.chain_id, manifest.contract, manifest.config()
     audit = AuditReport(
         chain_id, contract, manifest.digest, manifest.genesis, manifest.genesis, manifest.size, config.update_size
     )
     with reject_malformed_record(path), audit.capture_finding():
-        events = _decode_entries(file.entries, manifest)
-        logs = [log for entry in file.entries for log in entry.logs]
-        transactions = {hash_: item for entry in file.entries for hash_, item in entry.transactions.items()}
-        calls = recover_signed_calls(logs, transactions, chain_id, contract)
-        last_block = Block(file.entries[-1].block, events[-1].block_timestamp)
+        decoded, checkpoint, last_block = DecodedLogs(manifest), None, 0
+        for entry in entries:
+            decoded.add(entry.logs, entry.transactions, entry.block_times)
+            checkpoint = checkpoint or entry.checkpoint
+            last_block = entry.block
+        if not decoded.events:
+            raise missing_record_error(path)
+        if checkpoint is not None:
+            audit.has_checkpoint, audit.first_round = True, checkpoint.first_round
+            raise_discrepancy_if_unequal(0, "contract deployment of the checkpoint", salt, checkpoint.view.salt)
         # The replay takes only the salt and the last block from this view.
-        view = ContractModel.deploy(config, file.salt, keccak256, last_block).state()
-        domain = domain_separator(Domain(chain_id, contract, file.salt), keccak256)
-        history = SwarmStateAndHistory(chain_id, contract, domain, config, view, {}, events, calls)
-        history = ContractEventReplay(history, audit).derive_state()
-        audit.head = history.view.head
-        check_signed_calls(events, calls, audit)
-        return Record(path, history, audit)
+        view = ContractModel.deploy(
+            config, salt, keccak256, Block(last_block, decoded.events[-1].block_timestamp)
+        ).state()
+        domain = domain_separator(Domain(chain_id, contract, salt), keccak256)
+        history = SwarmStateAndHistory(
+            chain_id, contract, domain, config, view, {}, decoded.events, decoded.calls, checkpoint
+        )
+        model = ContractEventReplay(history, audit).derive_state()
+        audit.head = model.head
+        check_signed_calls(decoded.events, decoded.calls, audit)
+        return Record(path, replace(history, view=model.state(), results=model.results), audit), model
     raise RecordFailsAudit(path, audit)
-
-
-def _decode_entries(entries: Sequence[RecordEntry], manifest: Manifest) -> tuple[SwarmContractEvent, ...]:
-    logs = [log for entry in entries for log in entry.logs]
-    transactions = {hash_: item for entry in entries for hash_, item in entry.transactions.items()}
-    times = {log["blockNumber"]: int(log["blockTimestamp"], 16) for log in logs}
-    return tuple(decode_logs(manifest.contract, logs, transactions, times))
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,32 +200,55 @@ class ConfirmedHistory:
     """The confirmed events of a local record, for comparison with the chain. They have not been audited."""
 
     salt: Digest
-    events: tuple[SwarmContractEvent, ...]
-    blocks: tuple[int, ...]
+    events: Sequence[SwarmContractEvent]
+    blocks: Sequence[int]
     """The block number of each event."""
+    first_round: int = 1
+    """The round from whose opening on the record has all events."""
 
     @classmethod
     def read(cls, path: Path, manifest: Manifest) -> "ConfirmedHistory":
-        """Read the events up to a record's last confirmed entry. The errors are those of `read_record_file`."""
-        file = read_record_file(path, manifest)
-        entries = file.entries
-        while entries and not entries[-1].confirmed:
-            entries = entries[:-1]
+        """Read the events up to a record's last confirmed entry. The errors are those of `read_salt`."""
+        salt, owners, first_round = read_salt(path, manifest), OwnersByNodeKey(), 1
+        events: PagedList[SwarmContractEvent] = PagedList(is_frozen=True)
+        blocks: PagedList[int] = PagedList(is_frozen=True)
+        pending: list[RecordEntry] = []
         with reject_malformed_record(path):
-            blocks = tuple(int(log["blockNumber"], 16) for entry in entries for log in entry.logs)
-            return cls(file.salt, _decode_entries(entries, manifest), blocks)
+            for _, last in iter_entries(path, manifest):
+                first_round = first_round if last.checkpoint is None else last.checkpoint.view.round
+                pending.append(last)
+                while pending and last.confirmed:
+                    entry = pending.pop(0)
+                    events.extend(
+                        decode_logs(manifest.contract, entry.logs, entry.transactions, entry.block_times, owners)
+                    )
+                    blocks.extend(int(log["blockNumber"], 16) for log in entry.logs)
+        return cls(salt, events, blocks, first_round)
 
     def is_ahead_of(self, view: View) -> bool:
         """Return whether the record has blocks that come after the contract state `view`."""
         return bool(self.blocks) and self.blocks[-1] > view.block_number
+
+    def _count_earlier_events(self, events: Sequence[SwarmContractEvent]) -> int:
+        """Count the events before the round in which a checkpoint falls, of which the record has only some."""
+        if self.first_round == 1:
+            return 0
+        openings = (
+            position
+            for position, event in enumerate(events)
+            if isinstance(event, Opened) and event.round == self.first_round
+        )
+        return next(openings, len(events))
 
     def find_contradiction(self, view: View, events: Sequence[SwarmContractEvent]) -> AuditDiscrepancy | None:
         """Return the first difference from the `events` that the chain shows up to the state `view`, if there is one."""
         if view.salt != self.salt:
             return AuditDiscrepancy(0, "contract deployment", "the one in the local record", "another one")
         round_ = 0
-        for position, (recorded, block) in enumerate(zip(self.events, self.blocks, strict=True)):
-            found = events[position] if position < len(events) else None
+        on_chain = islice(events, self._count_earlier_events(events), None)
+        in_record = islice(zip(self.events, self.blocks, strict=True), self._count_earlier_events(self.events), None)
+        for recorded, block in in_record:
+            found = next(on_chain, None)
             if found is None and block > view.block_number:  # The node has not reached this block yet.
                 break
             round_ = recorded.round if isinstance(recorded, Opened) else round_

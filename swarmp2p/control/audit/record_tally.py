@@ -8,7 +8,7 @@ import json
 import logging
 import sys
 import zlib
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field
@@ -20,12 +20,13 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.home import SCAN_CHECKPOINTS_FOLDER
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.control.audit.checkpoint_format import decode_tally
 from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.audit.record_file import (
     MALFORMED_DATA_ERRORS,
     RecordEntry,
+    iter_entries,
     iter_record_lines,
-    scan_record_file,
 )
 from swarmp2p.control.chain.block_numbers import find_deployment_block
 from swarmp2p.control.chain.history import decode_logs_without_calls, get_swarm_event_topics, read_logs
@@ -34,7 +35,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.contract_events import SwarmContractEvent
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.core.merge_tally import MemberTally, MergeTally
+from swarmp2p.core.merge_tally import MergeTally
 
 CHECKPOINT_INTERVAL_ROUNDS = 50
 MAX_UPDATES_FROM_CHAIN = 5_000
@@ -109,7 +110,7 @@ class RecordTally:
         if tally.is_stale:
             tally = tally.restarted()
             if progress.block_hash:
-                self._recount(tally, progress.block)
+                tally = self._recount(tally, progress.block).tally
             tally.add(rest)
         return tally
 
@@ -141,11 +142,9 @@ class RecordTally:
         return False
 
     def _recount(self, tally: MergeTally, last_block: int) -> _Progress:
-        kept: Collection[str] = {*scan_record_file(self._record, self._manifest, _last_block_hash).entries}
         progress = _Progress(tally)
-        for offset, entry in iter_record_lines(self._record, self._manifest):
-            if entry is not None and _last_block_hash(entry) in kept:
-                _count_entry(progress, offset, entry, last_block)
+        for offset, entry in iter_entries(self._record, self._manifest):
+            _count_entry(progress, offset, entry, last_block)
         return progress
 
     def _load(self) -> _Progress:
@@ -153,9 +152,7 @@ class RecordTally:
             file = read_saved_command_state(self._checkpoint)
             fields = file["checkpoint"]
             if file["checksum"] == _checksum(fields):
-                members = {owner: MemberTally(**each) for owner, each in fields["tally"]["members"].items()}
-                tally = MergeTally(**fields["tally"] | {"members": members})
-                tally.merge_runs = [(start, stop, step) for start, stop, step in tally.merge_runs]
+                tally = decode_tally(fields["tally"])
                 if tally.merges and not tally.merge_runs:  # Release 0.5.0 did not store which rounds had merged.
                     if tally.discarded or tally.head_round != tally.merges:
                         return _Progress()
@@ -175,8 +172,11 @@ class RecordTally:
 
 def _count_entry(progress: _Progress, offset: int, entry: RecordEntry, last_block: int) -> None:
     if progress.block < entry.block <= last_block:
-        new_logs = [log for log in entry.logs if int(log["blockNumber"], 16) > progress.block]
-        progress.tally.add(decode_logs_without_calls(new_logs))
+        if entry.checkpoint is None:
+            new_logs = [log for log in entry.logs if int(log["blockNumber"], 16) > progress.block]
+            progress.tally.add(decode_logs_without_calls(new_logs))
+        else:
+            progress.tally = progress.tally.restarted(entry.checkpoint.tally)
         progress.offset = offset
         progress.block = entry.block
         progress.block_hash = _last_block_hash(entry)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from swarmp2p.common.files import fsync_directory, pwrite_all
+from swarmp2p.common.files import fsync_directory, pwrite_all, write_atomically
 from swarmp2p.control.audit.record_file import (
     RecordEntry,
     RecordInvalid,
@@ -23,6 +23,10 @@ from swarmp2p.control.audit.transaction_checks import SIGNED_EVENTS, recover_sig
 from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.chain.block_numbers import find_deployment_block, read_block_hash
 from swarmp2p.control.chain.history import (
+    FIRST_WINDOW_BLOCKS,
+    LOGS_PER_WINDOW,
+    Logs,
+    adapt_window,
     block_times_in_logs,
     decode_event_arguments,
     event_name_of,
@@ -32,16 +36,10 @@ from swarmp2p.control.chain.history import (
     read_logs,
 )
 from swarmp2p.control.chain.json_rpc import from_hex
-from swarmp2p.control.chain.log_scan import (
-    FIRST_WINDOW_BLOCKS,
-    LOGS_PER_WINDOW,
-    REQUESTS_PER_WINDOW,
-    RESCANNED_BLOCKS,
-    Logs,
-    adapt_window,
-)
+from swarmp2p.control.chain.log_scan import REQUESTS_PER_WINDOW, RESCANNED_BLOCKS
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.core.checkpoint import Checkpoint
 from swarmp2p.core.errors import ChainUnreachable, WrongChain
 from swarmp2p.core.types import Digest
 
@@ -67,23 +65,25 @@ class _EntryEnd:
     hash: str
     head: Digest | None
     is_stopped: bool | None
+    round: int | None
 
     @classmethod
     def of(cls, entry: RecordEntry) -> "_EntryEnd":
-        head, is_stopped = None, None
+        head, is_stopped, round_ = None, None, None
         # A merge and a reopening are followed by one of these events in the same transaction.
         for log in reversed(entry.logs):
             if (name := event_name_of(log)) in ("Opened", "Stopped", "RolledBack"):
-                head = head or decode_event_arguments(load_compiled_contract(), name, log)["head"]
+                event = decode_event_arguments(load_compiled_contract(), name, log)
+                head, round_ = head or event["head"], event["round"]
                 if name != "RolledBack":
                     is_stopped = name == "Stopped"
                     break
-        return cls(entry.block, entry.logs[-1]["blockHash"], head, is_stopped)
+        return cls(entry.block, entry.logs[-1]["blockHash"], head, is_stopped, round_)
 
     def after(self, previous: "_EntryEnd") -> "_EntryEnd":
         """Return this end with the state that its entry has left unchanged."""
         is_stopped = previous.is_stopped if self.is_stopped is None else self.is_stopped
-        return replace(self, head=self.head or previous.head, is_stopped=is_stopped)
+        return replace(self, head=self.head or previous.head, is_stopped=is_stopped, round=self.round or previous.round)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +121,16 @@ class RecordWriter:
     def head(self) -> Digest:
         """The latest model that the record names."""
         return (self._ends[-1].head if self._ends else None) or self._manifest.genesis
+
+    @property
+    def round(self) -> int:
+        """The round in which the record ends, or 0 if it is empty."""
+        return (self._ends[-1].round or 0) if self._ends else 0
+
+    @property
+    def size(self) -> int:
+        """The size of the record in bytes."""
+        return self._size
 
     @property
     def is_stopped(self) -> bool:
@@ -260,8 +270,10 @@ class RecordWriter:
         await trio.to_thread.run_sync(self._write, encode_rewind(self._earlier_entries + kept), self._ends[:kept])
         return True
 
-    async def append(self, logs: Logs, *, confirmed: bool = True) -> int:
+    async def append(self, logs: Logs, *, confirmed: bool = True, checkpoint: Checkpoint | None = None) -> int:
         """Fetch the transactions and times for the next logs from `read_new_logs`, and append them as one entry.
+
+        With a `checkpoint`, the logs are its own, and the entry replaces all others.
 
         Returns:
             The number of requests that this took.
@@ -283,8 +295,16 @@ class RecordWriter:
                 ],
                 {hash_: trim_transaction(transaction) for hash_, transaction in transactions.items()},
                 confirmed,
+                checkpoint,
             )
             end = _EntryEnd.of(entry)
+            if checkpoint is not None:
+                self._path.parent.mkdir(exist_ok=True)
+                header = encode_header(self._manifest, self._salt, has_checkpoint=True)
+                write_atomically(self._path, header + entry.encode())
+                self._cursor = None
+                self.open()
+                return
             self._write(entry.encode(), [*self._ends, end.after(self._ends[-1]) if self._ends else end])
 
         await trio.to_thread.run_sync(write)

@@ -1,15 +1,16 @@
 """Replay of a swarm's calls on the Python model of the contract (docs/reference/protocol.md, sections 3 to 5).
 
 Each event must result from a call that the model accepts, and must equal the event that the model emits. The model must
-end in the contract's state.
+end in the contract's state. A history that begins at a checkpoint is replayed from the state in it, which is trusted.
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import fields, replace
+from dataclasses import fields
 from itertools import chain
 from typing import Any
 
 from swarmp2p.common.identity import keccak256, recover_address, recover_vote_or_invite_signer
+from swarmp2p.common.paged import PagedDict
 from swarmp2p.control.audit.chain_data import SwarmStateAndHistory
 from swarmp2p.control.audit.report import (
     AuditedTrainingRound,
@@ -22,6 +23,8 @@ from swarmp2p.control.audit.report import (
     raise_discrepancy_if_unequal,
 )
 from swarmp2p.control.chain.history import convert_simulated_event_to_record, vote_implied_by_event
+from swarmp2p.core.chain_view import RoundResult
+from swarmp2p.core.checkpoint import add_restored_model
 from swarmp2p.core.contract_events import (
     Acquitted,
     Activated,
@@ -77,8 +80,17 @@ class ContractEventReplay:
         self._has_stored_results = True
         if not self._records:
             raise_discrepancy(0, "contract event Opened", "one", "none")
-        opened = Block(0, self._records[0].block_timestamp)
-        self._model = ContractModel.deploy(evidence.config, evidence.view.salt, keccak256, opened)
+        if (checkpoint := evidence.checkpoint) is None:
+            opened = Block(0, self._records[0].block_timestamp)
+            self._model = ContractModel.deploy(evidence.config, evidence.view.salt, keccak256, opened)
+        else:
+            own_events = self._records[: checkpoint.event_count]
+            self._model = checkpoint.restore(evidence.config, own_events, keccak256)
+            self._position = checkpoint.event_count
+            self._updates = [event for event in own_events if isinstance(event, Updated)]
+        results: PagedDict[RoundResult] = PagedDict(is_frozen=True)
+        results.update(self._model.results)
+        self._model.results = results
 
     def run(self) -> None:
         """Replay all on-chain events, and compare the simulated contract's final state with that of the real contract."""
@@ -90,13 +102,11 @@ class ContractEventReplay:
             self._evidence.view,
         )
 
-    def derive_state(self) -> SwarmStateAndHistory:
-        """Replay events for which no state of the real contract is available, and return the evidence with the state
-        and the round results that follow from them.
-        """
+    def derive_state(self) -> ContractModel:
+        """Replay events for which no state of the real contract is available, and return the state that follows."""
         self._has_stored_results = False
         self._replay_events()
-        return replace(self._evidence, view=self._model.state(), results=self._model.results)
+        return self._model
 
     def _replay_events(self) -> None:
         for _ in self._match_emitted_events(0):
@@ -125,7 +135,10 @@ class ContractEventReplay:
         """Replay a member's expulsion on the simulated contract as the cause of the event `record`. If that fails,
         replay `record` as a separate contract call.
         """
-        snapshot = self._model.clone(), self._position, self._updates
+        results, self._model.results = self._model.results, {}  # Neither call adds a result, so they need no copy.
+        clone = self._model.clone()
+        clone.results = self._model.results = results
+        snapshot = clone, self._position, self._updates
         try:
             self._replay_call(expulsion)
         except DiscrepancyError as error:
@@ -142,6 +155,8 @@ class ContractEventReplay:
         model = self._model
         round_, head_round, subject = model.round, model.head_round, self._describe_record(record)
         model.block.timestamp = record.block_timestamp
+        if isinstance(record, RolledBack) and self._evidence.checkpoint is not None:
+            add_restored_model(model, record, self._evidence.checkpoint)
         try:
             outcome = self._dispatch_call(record)
         except Reverted as error:
@@ -172,9 +187,10 @@ class ContractEventReplay:
         do not lead to the model that is current after the vote.
         """
         if head_round != self._model.head_round:
-            orphaned = set(self._model.lineage(head_round)) - set(self._model.lineage(self._model.head_round))
-            for round_report in self._report.rounds:
-                if round_report.round in orphaned:
+            for round_report in reversed(self._report.rounds):  # The current model is an ancestor of the former one.
+                if round_report.round <= self._model.head_round:
+                    break
+                if round_report.left_by is None:
                     round_report.left_by = ballot
 
     def _describe_record(self, record: SwarmContractEvent) -> str:

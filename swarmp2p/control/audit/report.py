@@ -1,10 +1,11 @@
 """The result of an audit: the verified rounds and votes, and the first discrepancy."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from typing import Any, NoReturn
 
+from swarmp2p.common.paged import PagedList
 from swarmp2p.control.terms.ballot import describe_vote
 from swarmp2p.core.mask_groups import SecureAggregationGroup
 from swarmp2p.core.messages import Vote
@@ -175,7 +176,7 @@ class AuditReport:
     """The size of a model in bytes."""
     update_size: int
     """The size of an update in bytes."""
-    rounds: list[AuditedTrainingRound] = field(default_factory=list)
+    rounds: PagedList[AuditedTrainingRound] = field(default_factory=PagedList)
     """The verified merged rounds in ascending order, including those orphaned by a rollback or a reopening."""
     votes: list[AuditedVote] = field(default_factory=list)
     """The verified votes, ordered by number."""
@@ -184,6 +185,9 @@ class AuditReport:
     transaction shows.
     """
     finding: AuditDiscrepancy | None = None
+    first_round: int = 1
+    """The first round that the audit covers. The state before a later one is taken on trust from a checkpoint."""
+    has_checkpoint: bool = False
 
     @property
     def passed(self) -> bool:
@@ -191,9 +195,18 @@ class AuditReport:
         return self.finding is None
 
     @property
-    def lineage(self) -> list[AuditedTrainingRound]:
+    def lineage(self) -> Sequence[AuditedTrainingRound]:
         """The training rounds that led to the swarm's current model, in ascending order."""
-        return [round_report for round_report in self.rounds if round_report.left_by is None]
+        return PagedList((item for item in self.rounds if item.left_by is None), is_frozen=True)
+
+    def describe_coverage(self) -> str:
+        """Say which rounds an audit from a checkpoint covers and what it trusts, or return "" if it covers all."""
+        if not self.has_checkpoint:
+            return ""
+        return (
+            f"The audit covers only the rounds from the contract's round {self.first_round} on. It trusts the record's "
+            "checkpoint for the members, the votes and the models before that round."
+        )
 
     def lines(self) -> Iterator[str]:
         """Yield the human-readable report: one line per round and per vote, followed by the discrepancy or a
@@ -210,18 +223,22 @@ class AuditReport:
         )
         if self.finding is not None:
             yield f"Audit failed: {self.finding}."
-        else:
-            genesis, head = cid_text(self.genesis, self.size), cid_text(self.head, self.size)
-            orphaned_count = len(self.rounds) - len(self.lineage)
-            orphaned_note = (
-                f"; {orphaned_count} more {'was' if orphaned_count == 1 else 'were'} discarded by vote"
-                if orphaned_count
-                else ""
-            )
-            yield (
-                f"Audit passed: the latest global model {head} descends from the initial model {genesis} "
-                f"through {len(self.lineage)} aggregation{'s' * (len(self.lineage) != 1)}{orphaned_note}."
-            )
+            return
+        genesis, head = cid_text(self.genesis, self.size), cid_text(self.head, self.size)
+        origin = "a model before the checkpoint" if self.has_checkpoint else f"the initial model {genesis}"
+        merges = sum(item.left_by is None for item in self.rounds)
+        orphaned_count = len(self.rounds) - merges
+        orphaned_note = (
+            f"; {orphaned_count} more {'was' if orphaned_count == 1 else 'were'} discarded by vote"
+            if orphaned_count
+            else ""
+        )
+        yield (
+            f"Audit passed: the latest global model {head} descends from {origin} "
+            f"through {merges} aggregation{'s' * (merges != 1)}{orphaned_note}."
+        )
+        if self.has_checkpoint:
+            yield self.describe_coverage()
 
     @contextmanager
     def capture_finding(self) -> Iterator[None]:
@@ -233,7 +250,7 @@ class AuditReport:
 
 
 def report_to_json(report: AuditReport) -> dict[str, Any]:
-    """Convert an audit report to a JSON-serializable dictionary."""
+    """Convert an audit report to a dictionary for `iter_json`. Its `rounds` are an iterator."""
     finding = report.finding
     return {
         "fits": report.passed,
@@ -242,9 +259,10 @@ def report_to_json(report: AuditReport) -> dict[str, Any]:
         "manifest": cid_text(report.manifest, 0),
         "genesis": cid_text(report.genesis, report.size),
         "head": cid_text(report.head, report.size),
-        "rounds": [_round_to_json(item, report) for item in report.rounds],
+        "rounds": (_round_to_json(item, report) for item in report.rounds),
         "votes": [_vote_to_json(item) for item in report.votes],
         "unseen": report.unseen,
+        "checkpoint": {"first_round": report.first_round} if report.has_checkpoint else None,
         "finding": None if finding is None else asdict(finding),
     }
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Sequence
 from dataclasses import astuple, dataclass, replace
+from functools import partial
 from typing import Any
 
 import trio
@@ -19,7 +20,12 @@ from swarmp2p.control.chain.deployment import (
     verify_deployment,
 )
 from swarmp2p.control.chain.fees import add_gas_margin
-from swarmp2p.control.chain.history import get_swarm_event_topics, logs_to_event_records, read_logs
+from swarmp2p.control.chain.history import (
+    decode_logs_without_calls,
+    get_swarm_event_topics,
+    logs_to_event_records,
+    read_logs,
+)
 from swarmp2p.control.chain.interface import Receipt, RoundResult, TransactionJournal
 from swarmp2p.control.chain.json_rpc import Json, JsonRpcResponseError, from_hex, is_hex_data, to_hex
 from swarmp2p.control.chain.log_queries import ENROLLMENT_LOGS, build_update_count_query
@@ -27,7 +33,7 @@ from swarmp2p.control.chain.log_scan import LogScanner
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
-from swarmp2p.core.contract_events import Reported, SwarmContractEvent, Updated
+from swarmp2p.core.contract_events import Enrolled, KeyNamed, Reported, SwarmContractEvent, Updated
 from swarmp2p.core.errors import ConfigError, SwarmError, TransactionFailed, WrongChain
 from swarmp2p.core.messages import Attestation, Invite, Signed, Vote
 from swarmp2p.core.pacing import DEADLINE_MARGIN_FRACTION_OF_GRACE
@@ -541,8 +547,19 @@ class SwarmContract(ContractClient):
         Returns:
             The number of distinct updates.
         """
-        summary = await self.scanner.summarize(build_update_count_query(member, masked=masked), transaction)
+        query = build_update_count_query(member, masked=masked)
+        summary = await self.scanner.summarize(query, transaction, partial(self._find_arrival, member, transaction))
         return int(summary["count"])
+
+    async def _find_arrival(self, key: Address, transaction: bytes, latest: int) -> int:
+        """Return a block before which a key has submitted nothing, so that a newcomer does not read old rounds."""
+        logs = await self.scanner.summarize(ENROLLMENT_LOGS, transaction)
+        for log, event in zip(logs, decode_logs_without_calls(logs), strict=True):
+            if (isinstance(event, Enrolled) and event.address == key) or (
+                isinstance(event, KeyNamed) and event.key == key
+            ):
+                return int(log["blockNumber"], 16)
+        return 0 if (await self.member(key)).term else latest
 
     async def reopenings(self) -> int:
         """Return the number of times that the members have voted to resume training after the swarm had stopped."""

@@ -2,11 +2,11 @@
 
 import logging
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
-from typing import Any, get_args
+from typing import Any, TypeAlias, get_args
 
 import trio
 from eth_abi.abi import decode
@@ -14,6 +14,7 @@ from eth_abi.exceptions import DecodingError
 
 from swarmp2p import timeouts
 from swarmp2p.common.identity import keccak256
+from swarmp2p.common.paged import PagedList
 from swarmp2p.control.chain.abi_codec import (
     AbiFunction,
     Artefact,
@@ -53,6 +54,12 @@ from swarmp2p.core.model_slices import first_aggregator_of_each_slice, round_see
 from swarmp2p.core.treasury_types import TreasuryEvent
 from swarmp2p.core.types import NO_ADDRESS, NO_DIGEST, Address, Digest, ValidationReportFlag, VoteKind, abi_word
 
+Logs: TypeAlias = list[dict[str, Any]]
+
+FIRST_WINDOW_BLOCKS = 250
+"""The number of blocks in the first window of a long scan."""
+LOGS_PER_WINDOW = 250
+"""The number of logs to which windows adapt, so that a long scan needs little memory."""
 _COMMON_BLOCK_RANGE_LIMITS = (
     1_000_000,
     100_000,
@@ -152,6 +159,24 @@ async def read_logs(
         lags = 0
         rejections, previous_limit = 0, rpc.blocks_at_once
     return sorted(logs, key=lambda log: (int(log["blockNumber"], 16), int(log["logIndex"], 16)))
+
+
+async def scan_logs(
+    rpc: RpcClient, contract: Address, first: int, last: int, consume: Callable[[Logs], Awaitable[None]]
+) -> None:
+    """Pass all of a swarm contract's logs from block `first` to block `last` to `consume`, some whole blocks at a time."""
+    window = FIRST_WINDOW_BLOCKS
+    while first <= last:
+        end = min(first + window - 1, last)
+        if logs := await read_logs(rpc, contract, get_swarm_event_topics(), first, end):
+            await consume(logs)
+        window = adapt_window(window, end + 1 - first, len(logs))
+        first = end + 1
+
+
+def adapt_window(window: int, blocks: int, logs: int) -> int:
+    """Return the number of blocks to read next, after a `window` that found a number of `logs` in its `blocks`."""
+    return max(1, min(2 * window, blocks * LOGS_PER_WINDOW // max(1, logs)))
 
 
 async def _wait_for_lagging_node(rpc: RpcClient, block_number: int) -> bool:
@@ -581,7 +606,7 @@ class IncrementalEventReader:
         self._reset()
 
     def _reset(self) -> None:
-        self.records: list[SwarmContractEvent] = []
+        self.records: PagedList[SwarmContractEvent] = PagedList(is_frozen=True)
         self.beginnings = getattr(self, "beginnings", 0) + 1
         """The number of times that reading has started from the first record. A reorganization invalidates all earlier
         records.
@@ -590,42 +615,42 @@ class IncrementalEventReader:
         self._last_block: tuple[str, str] | None = None
         """The number and hash of the block with the last record. The hash commits to all earlier blocks."""
         self._logs_in_last_block = 0
+        self._time_lookups = 0
 
     async def read_up_to(self, last_block: int) -> None:
         """Fetch the contract's new events up to block `last_block`, and append them to `records`."""
         if self._last_block is not None and last_block < int(self._last_block[0], 16):
             self._reset()
-        logs = await self._fetch_logs(last_block)
-        if (
-            self._last_block is not None
-            and [_get_log_block_number_and_hash(log) for log in logs[: self._logs_in_last_block]]
-            != [self._last_block] * self._logs_in_last_block
-        ):
-            self._reset()
-            logs = await self._fetch_logs(last_block)
-        new_logs = logs[self._logs_in_last_block :]
-        if not new_logs:
-            return
-        times = await self._block_times(new_logs)
-        self.records += await logs_to_event_records(
-            self._rpc, self._contract, new_logs, times=times, owners=self._owners
-        )
-        self._last_block = _get_log_block_number_and_hash(new_logs[-1])
-        self._logs_in_last_block = sum(_get_log_block_number_and_hash(log) == self._last_block for log in logs)
-
-    async def _fetch_logs(self, last_block: int) -> list[dict[str, Any]]:
-        """Fetch the logs up to `last_block`, including those of the last block that was already read."""
-        if self._last_block is None:
-            first = await find_deployment_block(self._rpc, self._contract, last_block, self._transaction)
-        else:
+        self._time_lookups = 0
+        if self._last_block is not None:
             first = int(self._last_block[0], 16)
-        return await read_logs(self._rpc, self._contract, get_swarm_event_topics(), first, last_block)
+            end = min(first + FIRST_WINDOW_BLOCKS, last_block)
+            logs = await read_logs(self._rpc, self._contract, get_swarm_event_topics(), first, end)
+            known = self._logs_in_last_block
+            if [*map(_get_log_block_number_and_hash, logs[:known])] == [self._last_block] * known:
+                if len(logs) > known:
+                    await self._add(logs, known)
+                await scan_logs(self._rpc, self._contract, end + 1, last_block, self._add)
+                return
+            self._reset()
+        first = await find_deployment_block(self._rpc, self._contract, last_block, self._transaction)
+        await scan_logs(self._rpc, self._contract, first, last_block, self._add)
+
+    async def _add(self, logs: Logs, known: int = 0) -> None:
+        """Append the events of some whole blocks, of which the first ones are already `known`."""
+        times = await self._block_times(logs[known:])
+        self.records.extend(
+            await logs_to_event_records(self._rpc, self._contract, logs[known:], times=times, owners=self._owners)
+        )
+        self._last_block = _get_log_block_number_and_hash(logs[-1])
+        self._logs_in_last_block = sum(_get_log_block_number_and_hash(log) == self._last_block for log in logs)
 
     async def _block_times(self, logs: list[dict[str, Any]]) -> dict[str, int]:
         """Return the timestamps of the logs' blocks, with 0 for those that would take too many requests to fetch."""
         from_logs = block_times_in_logs(logs)
         unknown = {log["blockNumber"] for log in logs} - from_logs.keys()
-        if len(unknown) > MAX_BLOCK_TIMESTAMP_LOOKUPS:
+        self._time_lookups += len(unknown)
+        if self._time_lookups > MAX_BLOCK_TIMESTAMP_LOOKUPS:
             (updated,) = get_swarm_event_topics(("Updated",))
             unknown &= {log["blockNumber"] for log in logs if log["topics"][0] != "0x" + updated.hex()}
         fetched = await fetch_block_times(self._rpc, unknown) if unknown else {}

@@ -1,9 +1,9 @@
 """The questions about a swarm's whole history that a peer asks at every start."""
 
 from swarmp2p.control.chain.abi_codec import load_compiled_contract
-from swarmp2p.control.chain.history import decode_event_arguments, event_name_of
+from swarmp2p.control.chain.history import Logs, decode_event_arguments, event_name_of
 from swarmp2p.control.chain.json_rpc import Json, to_hex
-from swarmp2p.control.chain.log_scan import LogQuery, Logs
+from swarmp2p.control.chain.log_scan import LogQuery
 from swarmp2p.core.types import Address
 
 MAX_REMEMBERED_UPDATES = 64

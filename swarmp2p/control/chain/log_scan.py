@@ -7,11 +7,10 @@ names a block that is still on the chain. That block's hash commits to all earli
 import json
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
 from urllib.parse import urlsplit
 
 import trio
@@ -19,7 +18,7 @@ import trio
 from swarmp2p.common.identity import keccak256
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.control.chain.block_numbers import find_deployment_block, read_block_hash
-from swarmp2p.control.chain.history import get_swarm_event_topics, read_logs
+from swarmp2p.control.chain.history import FIRST_WINDOW_BLOCKS, Logs, adapt_window, get_swarm_event_topics, read_logs
 from swarmp2p.control.chain.json_rpc import Json, to_hex
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.errors import SwarmError
@@ -27,16 +26,13 @@ from swarmp2p.core.types import Address
 
 RESCANNED_BLOCKS = 64
 """The number of latest blocks that never count as scanned, because a lagging node may have omitted their logs."""
-FIRST_WINDOW_BLOCKS, REQUESTS_PER_WINDOW = 250, 10
-"""The number of blocks in the first window of a long scan, and the number of log requests to which windows grow."""
-LOGS_PER_WINDOW = 250
-"""The number of logs to which windows adapt, so that a long scan needs little memory."""
+REQUESTS_PER_WINDOW = 10
+"""The number of log requests to which the windows of a long scan grow."""
+LONG_SCAN_BLOCKS = 1_000
 _MAX_RESTARTS = 3
 """The number of changed block hashes after which a scan continues without checkpoints, so that it ends."""
 
 _log = logging.getLogger(__name__)
-
-Logs: TypeAlias = list[dict[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,10 +69,13 @@ class LogScanner:
         self._contract = contract
         self.folder: Path | None = None
 
-    async def summarize(self, query: LogQuery, transaction: bytes) -> Json:
+    async def summarize(
+        self, query: LogQuery, transaction: bytes, find_first_block: Callable[[int], Awaitable[int]] | None = None
+    ) -> Json:
         """Return the summary up to the latest block. `transaction` is the hash of the contract's deployment.
 
-        The checkpoint advances with each window, so that an interrupted scan is not lost.
+        The checkpoint advances with each window, so that an interrupted scan is not lost. If a long scan has no
+        checkpoint, it skips the blocks before the one that `find_first_block` returns for the latest block.
         """
         rpc, fallback_answers = self._rpc, self._rpc.fallback_answers
         topics, window = get_swarm_event_topics(query.events), FIRST_WINDOW_BLOCKS
@@ -87,6 +86,8 @@ class LogScanner:
         while True:
             if done is None or done.block > latest:
                 deployment = await find_deployment_block(rpc, self._contract, latest, transaction)
+                if find_first_block is not None and latest - deployment > LONG_SCAN_BLOCKS:
+                    deployment = max(deployment, min(await find_first_block(latest), settled))
                 done = _Checkpoint(deployment - 1, None, query.initial)
             span = min(window, REQUESTS_PER_WINDOW * rpc.blocks_at_once)
             is_saved = self.folder is not None and done.block < settled and restarts < _MAX_RESTARTS
@@ -140,8 +141,3 @@ class LogScanner:
             save_command_state(self._path(self.folder, query), file, flush=False)
         except (SwarmError, OSError) as error:
             _log.info("Could not save a checkpoint in %s, so the next start reads more history: %s", self.folder, error)
-
-
-def adapt_window(window: int, blocks: int, logs: int) -> int:
-    """Return the number of blocks to read next, after a `window` that found a number of `logs` in its `blocks`."""
-    return max(1, min(2 * window, blocks * LOGS_PER_WINDOW // max(1, logs)))

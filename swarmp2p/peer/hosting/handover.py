@@ -20,7 +20,7 @@ from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import Origin
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.handover import EarlierModel, EarlierTraining
-from swarmp2p.core.merge_tally import MergeTally, tally_events
+from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.training_summary import ModelSummary, TrainingSummary
 from swarmp2p.core.types import Digest
 from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
@@ -68,7 +68,7 @@ class History:
         """Read a record. `start_round` is that of a further model which the successor may start from."""
         view = record.history.view
         rounds = {view.head_round, view.best_round, min(start_round, view.head_round)}
-        return cls(terms, view, {each: tally_events(record.history.records, each) for each in rounds}, record.lineage)
+        return cls(terms, view, {each: record.history.tally(each) for each in rounds}, record.lineage)
 
     def summarize(self, roster: Roster) -> TrainingSummary:
         earlier = roster.earlier_training(self.terms.contract, self.terms.genesis)
@@ -183,7 +183,7 @@ def _inherit_model(
     if not model.contract_round:
         return model.earlier or EarlierModel(model.digest, 0)
     tally = summary.count_contributions(model, history.tallies.get(model.contract_round))
-    if tally is None:  # The founder's record ends too early, as it does at `max_storage_mb`.
+    if tally is None:  # The founder's record ends too early.
         missing = (model.round or summary.rounds) - earlier_merges
         tally = summary.count_contributions(model, MergeTally(uncounted_merges=missing))
     assert tally is not None

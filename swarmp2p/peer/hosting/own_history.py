@@ -3,8 +3,9 @@
 import base64
 import io
 import json
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict, replace
+from itertools import islice
 from pathlib import Path
 from typing import IO
 
@@ -13,7 +14,7 @@ import trio
 from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.home import CONTENT_STORE_FOLDER
 from swarmp2p.control.audit.record import record_path
-from swarmp2p.control.audit.record_file import scan_record_file
+from swarmp2p.control.audit.record_file import iter_record_lines, scan_record_file
 from swarmp2p.control.audit.record_writer import TAIL_BYTES
 from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.chain.history import decode_event_arguments, event_name_of
@@ -52,7 +53,8 @@ async def lacks_merge(contract: Control, merge: Merge) -> bool:
 class OwnHistory:
     """The end of a swarm's history in a home. Creating it blocks.
 
-    The record lags behind the saved model by some seconds, or ends for good at `max_storage_mb`.
+    The record lags behind the saved model by some seconds. One that begins at a checkpoint proves nothing to
+    the founder, and is not offered.
 
     Attributes:
         newest: The last merge that either of them shows.
@@ -65,12 +67,15 @@ class OwnHistory:
         self._recorded = NO_MERGE
         self._recorded_head: Digest | None = None
         self._has_late_verdict = False
+        self._is_whole = False
         with suppress(SwarmError, OSError):
             self._read_end_of_record()
         self.newest = max(self._saved, self._recorded._replace(merges=self._saved.merges))
 
     def _read_end_of_record(self) -> None:
         path = record_path(self._home, self._manifest)
+        with closing(iter_record_lines(path, self._manifest)) as lines:
+            self._is_whole = all(entry is None or entry.checkpoint is None for _, entry in islice(lines, 1))
         for tail_bytes in (TAIL_BYTES, 16 * TAIL_BYTES):
             file = scan_record_file(path, self._manifest, lambda entry: entry.logs, tail_bytes)
             for log in reversed([log for logs in file.entries for log in logs]):
@@ -88,7 +93,7 @@ class OwnHistory:
         """Upload the files that the founder asks for, and return its last answer."""
         paths = {digest.hex(): path for digest, path in list_saved_models(self._home, "latest")}
         recorded = []
-        if (head := self._recorded_head) is not None:
+        if (head := self._recorded_head) is not None and self._is_whole:
             recorded = [(self._recorded.digest or self._manifest.genesis).hex(), head.hex()]
             paths.setdefault(head.hex(), StoreDirectoryReader(self._home / CONTENT_STORE_FOLDER).object_path(head))
             paths[RECORD_UPLOAD] = record_path(self._home, self._manifest)

@@ -1,6 +1,9 @@
 """The background task that keeps a peer's local record of the swarm's history (see `control.audit.record`).
 
 Only the rounds of a study wait for it, and its failures never stop the peer.
+
+The record has the whole history, with two exceptions. Under a storage limit, it drops its oldest rounds. A member that
+comes to an old swarm without a record begins at the present round, unless it is a founder. Neither applies to studies.
 """
 
 import logging
@@ -10,9 +13,13 @@ from dataclasses import replace
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.project_dir import STUDIES_DIR
 from swarmp2p.common.retries import Backoff
+from swarmp2p.common.study_run import STUDY_RUN_FILE
 from swarmp2p.control.audit.record import record_path
-from swarmp2p.control.audit.record_file import MALFORMED_DATA_ERRORS
+from swarmp2p.control.audit.record_file import MALFORMED_DATA_ERRORS, RecordInvalid
+from swarmp2p.control.audit.record_start import drop_old_rounds, read_checkpoint
+from swarmp2p.control.audit.record_tally import MAX_UPDATES_FROM_CHAIN
 from swarmp2p.control.audit.record_writer import RecordWriter
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.core.chain_view import View
@@ -22,7 +29,7 @@ from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBER_REQUEST_BURST_SIZE, MEMBER_REQUESTS_PER_SECOND
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES
-from swarmp2p.peer.storage_limit import bytes_for_rounds, has_room_for_history
+from swarmp2p.peer.storage_limit import bytes_always_needed, bytes_for_record, estimate_record_bytes
 
 RECORD_INTERVAL = 2.0
 """The shortest time in seconds between two reads of the chain while the swarm is running."""
@@ -38,6 +45,8 @@ COMPLETION_TIMEOUT = 10.0
 PROXY_REQUESTS_PER_SECOND, NODE_REQUESTS_PER_SECOND = MEMBER_REQUESTS_PER_SECOND / 3, 100.0
 """The recorder's request rate through members' RPC proxies, and to a node. The rest is left for the rounds."""
 REQUEST_BURST_SIZE = MEMBER_REQUEST_BURST_SIZE // 3
+FULL_SHARE, KEPT_SHARE = 0.6, 0.3
+"""The shares of its space at which the record drops old rounds, and that it keeps. Both files exist for a moment."""
 
 _RECORDING_ERRORS = (SwarmError, OSError, *MALFORMED_DATA_ERRORS)
 
@@ -58,6 +67,10 @@ class HistoryRecorder:
         self._lock, self._completion_lock = trio.Lock(), trio.Lock()
         self._completed: View | None = None
         """The contract state for which `complete` has run, so that a failure delays the exit only once."""
+        self._must_be_whole = False
+        """Whether the home belongs to a study, whose other sites verify the record from its first entry."""
+        self._has_lost_record = False
+        """Whether the record was deleted because it failed the audit. A copy of the same history would fail again."""
         self._rate = NODE_REQUESTS_PER_SECOND
         self._requests_paid_at = 0.0
         """The time by which the request rate will have covered all requests so far."""
@@ -77,10 +90,18 @@ class HistoryRecorder:
             return
         writer.keeps_merges = ctx.hooks.require_own_history is not None
         self._writer = writer
+        home = ctx.site.home.path
+        self._must_be_whole = (home / STUDY_RUN_FILE).exists() or (home / STUDIES_DIR).is_dir()
         ctx.record.keep_heads(writer.head)
         ctx.record.on_recorded(0)
         if not ctx.contract.rpc.own_nodes:
             self._rate = PROXY_REQUESTS_PER_SECOND
+        if (limit := ctx.site.max_storage_mb) is not None and limit * 1e6 < (needed := bytes_always_needed(ctx)):
+            _log.warning(
+                "This peer may use %.1f MB for the rounds, although the home is limited to %d MB. Raise max_storage_mb",
+                needed / 1e6,
+                limit,
+            )
 
     async def run(self) -> None:
         """Append new history to the record, until cancelled."""
@@ -174,16 +195,15 @@ class HistoryRecorder:
         while ctx.settings.confirmations and ctx.view.block_number < confirmed_at and not self._is_stopped():
             await ctx.wait_for_new_view()
         is_confirmed = ctx.view.block_number >= confirmed_at
+        await self._skip_old_rounds(writer, target, is_confirmed=is_confirmed)
         while True:
             await self._wait_for_request_budget()
             entries = await writer.read_new_logs(target.block_number)
             self._count_requests(writer.scan_requests)
             for logs in entries:
-                if not has_room_for_history(ctx):
-                    self._stop_recording(writer)
-                    return
                 await self._wait_for_request_budget()
                 self._count_requests(await writer.append(logs, confirmed=is_confirmed))
+                await self._keep_within_limit(writer)
             if not writer.has_more_blocks:
                 break
         ctx.record.keep_heads(writer.head)
@@ -193,17 +213,47 @@ class HistoryRecorder:
         ctx.record.view = target
         ctx.record.on_recorded(target.merged_rounds)
 
-    def _stop_recording(self, writer: RecordWriter) -> None:
+    def _needs_checkpoint(self, writer: RecordWriter, target: View) -> bool:
+        """Return whether the record should begin again at `target`, instead of copying the rounds that it lacks."""
+        ctx, missing_rounds = self._ctx, target.round - writer.round
+        # The events that decide on an earlier contract's best model are at the start of the history.
+        if self._must_be_whole or ctx.experiment.earlier.depends_on_events(target):
+            return False
+        space = bytes_for_record(ctx)
+        if self._has_lost_record or (space is not None and estimate_record_bytes(ctx, missing_rounds) > space):
+            return True
+        me = target.member(ctx.store.me)
+        is_founder = (ctx.store.me if me is None else me.owner) in ctx.config.founders
+        is_old_swarm = target.merged_rounds * len(target.members) > MAX_UPDATES_FROM_CHAIN
+        return not writer.round and is_old_swarm and not is_founder
+
+    async def _skip_old_rounds(self, writer: RecordWriter, target: View, *, is_confirmed: bool) -> None:
         ctx = self._ctx
-        self._writer = None
-        ctx.record.on_closed()
-        ctx.record.keep_heads(writer.head)
-        _log.warning(
-            "The local record of the swarm's history ends here, because the home is limited to %d MB and the rounds may "
-            "need %.0f MB. Training continues. With a higher max_storage_mb, the record catches up at the next start",
-            ctx.site.max_storage_mb,
-            bytes_for_rounds(ctx) / 1e6,
-        )
+        assert isinstance(ctx.contract, SwarmContract)
+        if not self._needs_checkpoint(writer, target):
+            return
+        if (start := await read_checkpoint(ctx.contract, ctx.manifest, target)) is not None:
+            checkpoint, logs = start
+            self._count_requests(await writer.append(logs, confirmed=is_confirmed, checkpoint=checkpoint))
+            _log.info("The local record of the swarm's history begins in the contract's round %d", target.round)
+        self._has_lost_record = False
+
+    async def _keep_within_limit(self, writer: RecordWriter) -> None:
+        ctx = self._ctx
+        space = bytes_for_record(ctx)
+        if space is None or writer.size <= space * FULL_SHARE or self._must_be_whole:
+            return
+        path = record_path(ctx.site.home.path, ctx.manifest)
+        try:
+            await trio.to_thread.run_sync(drop_old_rounds, path, ctx.manifest, int(space * KEPT_SHARE))
+        except RecordInvalid as error:
+            _log.warning("%s It was deleted to stay within max_storage_mb, and a new record begins", error.args[0])
+            self._has_lost_record = True
+            path.unlink()
+            raise
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(writer.open)
 
     async def _wait_for_request_budget(self) -> None:
         await trio.sleep_until(self._requests_paid_at - REQUEST_BURST_SIZE / self._rate)

@@ -31,7 +31,7 @@ from swarmp2p.money.bandwidth_receipts import (
 )
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
-from swarmp2p.peer.storage_limit import has_room_for_history
+from swarmp2p.peer.storage_limit import has_room_for_receipts
 
 TRANSFER_RECEIPTS_TOPIC = "receipts"
 MAX_QUEUED_RECEIPT_MESSAGES = 1024
@@ -129,7 +129,7 @@ class TransferReceiptExchange:
 
     async def _write(self, store: TransferReceiptStore, receipts: Sequence[SignedTransferReceipt]) -> None:
         """Store receipts. If the disk is full, these receipts are lost, but later ones are still attempted."""
-        if not has_room_for_history(self._ctx):
+        if not has_room_for_receipts(self._ctx):
             return
         try:
             await trio.to_thread.run_sync(store.add_all, receipts)

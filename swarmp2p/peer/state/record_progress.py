@@ -27,6 +27,3 @@ class RecordProgress:
 
     def on_recorded(self, merged_rounds: int) -> None:
         self._rounds = merged_rounds
-
-    def on_closed(self) -> None:
-        self._rounds = None

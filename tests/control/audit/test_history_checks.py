@@ -1,5 +1,6 @@
 """The audit of on-chain history passes an honest run and detects tampering."""
 
+import json
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -7,6 +8,7 @@ from typing import Any
 import pytest
 
 from swarmp2p.common.identity import Key
+from swarmp2p.common.json_output import iter_json
 from swarmp2p.control.audit.chain_data import SwarmStateAndHistory
 from swarmp2p.control.audit.report import AuditDiscrepancy, report_to_json
 from swarmp2p.core.contract_events import Enrolled, FinalizeCall, Merged, Opened, Sealed, SwarmContractEvent, Updated
@@ -80,7 +82,7 @@ def test_honest_run_passes(run: Run) -> None:
 
 
 def test_the_report_names_lineage_members_weights_signers_and_cids(run: Run) -> None:
-    report = report_to_json(run.audit())
+    report = json.loads("".join(iter_json(report_to_json(run.audit()))))
     assert report["fits"]
     assert report["finding"] is None
     assert report["manifest"] == str(run.manifest.cid)

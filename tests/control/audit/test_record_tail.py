@@ -13,9 +13,9 @@ from swarmp2p.control.audit.record_file import (
     RecordInvalid,
     encode_header,
     encode_rewind,
-    read_record_file,
 )
 from swarmp2p.control.audit.record_writer import RecordWriter
+from tests.control.audit.record_support import read_record_file
 from tests.control.chain.log_node import CONTRACT, LogNode, make_log
 
 MANIFEST: Any = SimpleNamespace(chain_id=1, contract=CONTRACT, digest=bytes(32), genesis=b"\xff" * 32)

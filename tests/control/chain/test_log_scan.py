@@ -61,7 +61,7 @@ async def test_a_later_scan_reads_only_recent_blocks(node: LogNode, tmp_path: Pa
 
 async def test_a_first_scan_reads_few_logs_at_a_time(node: LogNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_scan, "FIRST_WINDOW_BLOCKS", 2)
-    monkeypatch.setattr(log_scan, "LOGS_PER_WINDOW", 20)
+    monkeypatch.setattr("swarmp2p.control.chain.history.LOGS_PER_WINDOW", 20)
     assert await count(node, None) == ROUNDS
     assert node.largest_answer <= 20
 
@@ -178,3 +178,11 @@ async def test_released_checkpoints_are_resumed(node: LogNode, tmp_path: Path, f
     (log,) = await contract.scanner.summarize(ENROLLMENT_LOGS, b"")
     assert log.items() <= HISTORY[0].items()
     assert node.scanned_blocks == 2 * RESCANNED_BLOCKS
+
+
+@pytest.mark.parametrize("arrival", [("Enrolled", ME, 1, 0, 1, 2**39), ("KeyNamed", b"\x03" * 20, ME, b"\x03" * 20)])
+async def test_a_newcomer_counts_its_updates_without_reading_earlier_ones(arrival: tuple[Any, ...]) -> None:
+    earlier = [update(round_, OTHER) for round_ in range(1, 1_500)]
+    node = LogNode([*earlier, make_log(1_500, *arrival), update(1_500), update(1_501)], 2_000)
+    assert await count(node, None) == 2
+    assert node.largest_answer == 2

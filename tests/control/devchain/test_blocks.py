@@ -97,6 +97,20 @@ def test_packing_blocks_does_not_change_responses(noisy: LoggingContract) -> Non
     assert len(logs) == 13
 
 
+@pytest.mark.parametrize("has_index", [True, False])
+def test_a_search_skips_the_packs_without_its_topic(noisy: LoggingContract, has_index: bool) -> None:
+    for topic in range(40):
+        noisy.log(topic)
+    query = {"fromBlock": "0x0", "topics": [to_hex((9).to_bytes(32, "big"))]}
+    if not has_index:  # The first search adds it.
+        noisy.chain._store._db.execute("DELETE FROM kv WHERE substr(k, 1, 6) = ?", (b"bloom:",))
+        noisy.reopen()
+        assert len(find_logs(noisy.chain, query)) == 1
+    noisy.reopen()
+    assert len(find_logs(noisy.chain, query)) == 1
+    assert noisy.chain.blocks.bloom_at.cache_info().misses == noisy.head + 1 - (noisy.packed() - 1) * TOGETHER
+
+
 def test_unknown_hashes_are_not_found_in_packed_blocks(noisy: LoggingContract) -> None:
     for topic in range(30):
         noisy.log(topic)

@@ -80,7 +80,7 @@ def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
             with pytest.raises(ConfigError, match="founder"):
                 south.ticket("east")
     assert all(merged.weights["mean"][0] == 6 - 6 / 2**merged.round for merged in kept)
-    assert [len([*tmp_path.glob(f"{name}/record/*")]) for name in "ab"] == [1, 0]
+    assert [len([*tmp_path.glob(f"{name}/record/*")]) for name in "ab"] == [1, 1]
     assert "the home is limited to 1 MB" in caplog.text
     with pytest.raises(SwarmError, match="founder is unreachable"):
         BlockingSwarmPeer.join(**member(tmp_path / "b"), timeout=2).start()

@@ -2,9 +2,10 @@
 
 import lzma
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, reduce
+from operator import or_
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -201,9 +202,12 @@ the memory.
 
 _BLOCK_BODY_DB_KEY_PREFIX = b"body:"
 _COMPRESSED_BLOCKS_KEY_PREFIX = b"pack:"
+_PACK_BLOOM_KEY_PREFIX = b"bloom:"
+"""The key prefix of the union of a pack's Bloom filters, with which a search for rare events skips the whole pack."""
 _HASH_TO_BLOCK_INDEX_KEY_PREFIX = b"#"
 """The key prefix of the index from a truncated block or transaction hash to the number of its packed block."""
 _HASH_PREFIX_BYTES_IN_DB_KEY = 8
+_BLOOM_BYTES = 256
 _FIRST_COMPRESSED_BLOCK_DB_KEY, _NEXT_BLOCK_TO_COMPRESS_DB_KEY = "first_packed", "next_to_pack"
 DECODED_BLOCK_CACHE_SIZE = 300
 """The number of decoded blocks to cache, which covers the enrollments of the largest swarm."""
@@ -310,6 +314,33 @@ class BlockHistory:
             cumulative_gas = receipt.gas_used
             log_count += len(receipt.logs)
 
+    def search_blooms(self, numbers: range, matches: Callable[[int], bool]) -> Iterator[int]:
+        """Yield the blocks among `numbers`, except those in packs whose combined Bloom filter `matches` rejects."""
+        number = numbers.start
+        while number < numbers.stop:
+            end = number + 1
+            if self._first_packed <= number < self._next_to_pack:
+                first = number - (number - self._first_packed) % BLOCKS_PER_COMPRESSED_BATCH
+                end = min(first + BLOCKS_PER_COMPRESSED_BATCH, numbers.stop)
+                bloom = self._store.get(_block_db_key(_PACK_BLOOM_KEY_PREFIX, first))
+                if bloom is None:
+                    self._add_missing_bloom(first)
+                elif not matches(int.from_bytes(bloom, "big")):
+                    number = end
+            yield from range(number, end)
+            number = end
+
+    def _add_missing_bloom(self, first: int) -> None:
+        """Index a pack that has no Bloom filter. A failure, such as a full disk, only leaves searches slower."""
+        try:
+            self._store_bloom(first, map(self.bloom_at, range(first, first + BLOCKS_PER_COMPRESSED_BATCH)))
+            self._store.commit()
+        except sqlite3.Error:
+            self._store.rollback()
+
+    def _store_bloom(self, first: int, blooms: Iterable[int]) -> None:
+        self._store[_block_db_key(_PACK_BLOOM_KEY_PREFIX, first)] = reduce(or_, blooms).to_bytes(_BLOOM_BYTES, "big")
+
     def _load_block(self, header: BlockHeader) -> Block:
         body = self._load_body(header.block_number)
         if body is None:
@@ -377,11 +408,14 @@ class BlockHistory:
     def _pack_next(self) -> None:
         first, end = self._next_to_pack, self._next_to_pack + BLOCKS_PER_COMPRESSED_BATCH
         packed: EncodedBlockBatch = []
+        blooms = []
         for number in range(first, end):
             header = self.header(number)
             transactions, receipts = rlp.decode(self._store[_block_db_key(_BLOCK_BODY_DB_KEY_PREFIX, number)])
             packed.append((rlp.encode(header), transactions, receipts))
+            blooms.append(int(header.bloom))
             self._move_to_pack_index(header, list(map(keccak256, transactions)))
+        self._store_bloom(first, blooms)
         self._store[_block_db_key(_COMPRESSED_BLOCKS_KEY_PREFIX, first)] = lzma.compress(
             rlp.encode(packed), filters=_LZMA_FILTERS
         )

@@ -5,7 +5,8 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
+from itertools import islice
 from typing import Any, TypeVar, cast
 
 import trio
@@ -77,18 +78,14 @@ def iter_logs_in_block_batches(chain: EmbeddedChain, filter_: Json) -> Iterator[
         RpcError: If the filter is invalid or matches too many logs.
     """
     criteria = _parse_log_criteria(filter_)
-    remaining, log_count = _log_filter_block_range(chain, filter_), 0
-    while remaining:
-        logs = [
-            log
-            for number in remaining[:BLOCKS_PER_LOG_SCAN_BATCH]
-            for log in _iter_block_logs_matching_filter(chain.blocks, number, criteria)
-        ]
+    remaining = chain.blocks.search_blooms(_log_filter_block_range(chain, filter_), partial(_bloom_matches, criteria))
+    log_count = 0
+    while numbers := [*islice(remaining, BLOCKS_PER_LOG_SCAN_BATCH)]:
+        logs = [log for number in numbers for log in _iter_block_logs_matching_filter(chain.blocks, number, criteria)]
         log_count += len(logs)
         if log_count > MAX_LOG_RESULTS:
             raise RpcError(SERVER_ERROR, f"query returned more than {MAX_LOG_RESULTS} results")
         yield logs
-        remaining = remaining[BLOCKS_PER_LOG_SCAN_BATCH:]
 
 
 def find_logs(chain: EmbeddedChain, filter_: Json) -> list[dict[str, Json]]:
@@ -136,11 +133,18 @@ def _iter_block_logs_matching_filter(
     """Yield a block's logs that match `criteria`, which lists the accepted addresses and then the accepted values of
     each topic.
     """
-    bloom = BloomFilter(blocks.bloom_at(number))
-    if not all(any(value in bloom for value in values) for values in criteria if values):
-        return
-    for mined in blocks.transactions_at(number):
-        yield from (log for log in format_logs(mined) if _log_matches(log, criteria))
+    if _bloom_matches(criteria, blocks.bloom_at(number)):
+        for mined in blocks.transactions_at(number):
+            yield from (log for log in format_logs(mined) if _log_matches(log, criteria))
+
+
+def _bloom_matches(criteria: list[list[bytes]], bloom: int) -> bool:
+    return all(any(bloom & bits == bits for bits in map(_bloom_bits, values)) for values in criteria if values)
+
+
+@lru_cache(maxsize=256)
+def _bloom_bits(value: bytes) -> int:
+    return int(BloomFilter.from_iterable([value]))
 
 
 _MAX_FEE_HISTORY_BLOCKS = 128
