@@ -51,7 +51,9 @@ def test_every_display_counts_merges(masked, tmp_path):
     assert (page["head"]["round"], page["round"]["number"]) == (10, 10), "released keys stay the contract's"
     curves = build_metric_curves(masked)
     assert (curves["training_rounds"], curves["rounds"]) == ([1, 2, 3, 4], [2, 4, 6, 8])
-    assert "<dt>Best model</dt><dd>round 5</dd>" in report_of(masked)["report.html"]
+    report = report_of(masked)["report.html"]
+    assert "<dt>Best model</dt><dd>round 5</dd>" in report
+    assert "round 10" not in report
     status = StatusReport(tmp_path, tmp_path / "swarm.toml", masked.manifest, masked.view, masked.count_merges(), [])
     assert status.to_lines()[0].endswith("round 5, stopped; 5 rounds merged")
     assert not any("round 10" in line for line in status.to_lines())
