@@ -42,7 +42,7 @@ def test_a_mean_waits_for_the_reports_of_its_round_and_names_those_that_never_ca
     assert build_swarm_overview(board)["score"] == before
     assert metrics_of(board)['metric{metric="accuracy"}'] == before["value"]
     assert build_metric_curves(board)["rounds"] == [1, 2, 3]
-    assert rounds_json(board)["rounds"][3]["metric"] is None
+    assert [*rounds_json(board)["rounds"]][3]["metric"] is None
 
     board.past.apply_records([Sealed(5, bytes(32), 0b11, 1, BEGUN)])
     assert build_swarm_overview(board)["score"] == {"value": 0.549, "training_round": 4, "without": ["east"]}
