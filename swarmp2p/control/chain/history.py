@@ -148,17 +148,21 @@ async def read_logs(
             rpc.blocks_at_once = next(limit for limit in _FALLBACK_LOG_QUERY_BLOCK_LIMITS if limit < span)
             continue
         first += span
-        remaining_requests = -(-(last + 1 - first) // span)
-        if rejections and remaining_requests > _SLOW_SCAN_WARNING_REQUEST_COUNT:
-            _log.warning(
-                "The blockchain node returns event logs for only %d blocks per request, so reading the history "
-                "takes %d more requests",
-                span,
-                remaining_requests,
-            )
+        if rejections:
+            _warn_of_slow_scan(span, last + 1 - first)
         lags = 0
         rejections, previous_limit = 0, rpc.blocks_at_once
     return sorted(logs, key=lambda log: (int(log["blockNumber"], 16), int(log["logIndex"], 16)))
+
+
+def _warn_of_slow_scan(span: int, remaining_blocks: int) -> None:
+    if (remaining_requests := -(-remaining_blocks // span)) > _SLOW_SCAN_WARNING_REQUEST_COUNT:
+        _log.warning(
+            "The blockchain node returns event logs for only %d blocks per request, so reading the history "
+            "takes %d more requests",
+            span,
+            remaining_requests,
+        )
 
 
 async def scan_logs(
@@ -168,8 +172,11 @@ async def scan_logs(
     window = FIRST_WINDOW_BLOCKS
     while first <= last:
         end = min(first + window - 1, last)
+        limit = rpc.blocks_at_once
         if logs := await read_logs(rpc, contract, get_swarm_event_topics(), first, end):
             await consume(logs)
+        if rpc.blocks_at_once < limit:
+            _warn_of_slow_scan(rpc.blocks_at_once, last - end)
         window = adapt_window(window, end + 1 - first, len(logs))
         first = end + 1
 

@@ -7,7 +7,7 @@ import httpx
 import pytest
 from trio.abc import Clock
 
-from swarmp2p.control.chain.history import parse_block_range_limit, read_logs
+from swarmp2p.control.chain.history import LOGS_PER_WINDOW, parse_block_range_limit, read_logs, scan_logs
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
 from tests.control.chain.fake_node import node
@@ -125,3 +125,17 @@ async def test_slow_history_read_logs_a_warning(caplog: pytest.LogCaptureFixture
         "The blockchain node returns event logs for only 10000 blocks per request, "
         "so reading the history takes 259 more requests"
     ]
+
+
+async def test_a_scan_passes_on_every_log_once_and_warns_if_it_is_slow(caplog: pytest.LogCaptureFixture) -> None:
+    provider = Node(10_000, JsonRpcResponseError("", -32000, "ranges over 10000 blocks are not supported", b""))
+    windows: list[list[int]] = []
+
+    async def consume(logs: list[dict[str, Any]]) -> None:
+        windows.append([int(log["blockNumber"], 16) for log in logs])
+
+    async with RpcClient(["http://a"], transport=node(provider)) as rpc:
+        await scan_logs(rpc, b"\x01" * 20, 0, LAST, consume)
+    assert [block for window in windows for block in window] == [*range(0, LAST + 1, 1000)]
+    assert max(map(len, windows)) < 2 * LOGS_PER_WINDOW
+    assert caplog.text.count("only 10000 blocks per request") == 1
