@@ -317,6 +317,7 @@ def agree_command(draft: Path, home: Path, genesis: Path | None, out: Path | Non
     from swarmp2p.control.admin.founding import (
         complete_draft_manifest,
         require_current_recipes,
+        require_printable_name,
         store_initial_model_and_terms_file,
     )
     from swarmp2p.control.chain.accounts import ByHand, SignerProgram
@@ -344,6 +345,7 @@ def agree_command(draft: Path, home: Path, genesis: Path | None, out: Path | Non
                 "pass --home with a founder's home directory.",
             )
         model = genesis or draft.parent / (manifest.genesis_file or "")
+        require_printable_name(manifest.name)
         require_current_recipes(manifest, model)
         agreed = complete_draft_manifest(manifest, model)
         for line in review(agreed):

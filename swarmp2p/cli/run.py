@@ -391,8 +391,10 @@ def execute_run_command(
         key_of(home)  # Require an existing key, because a new one could not belong to a member.
 
     from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.peer.hosting.home_repair import repair_home
     from swarmp2p.peer.hosting.joining import read_unused_ticket
 
+    repair_home(expand_user(home), manifest, ticket)
     with (
         _keep_validating_after_failure(manifest, home, peer_options),
         create_run_output(log, as_json=as_json, manifest=manifest) as output,

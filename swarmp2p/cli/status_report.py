@@ -10,6 +10,7 @@ from swarmp2p.common.files import expand_user
 from swarmp2p.common.job_status import read_job_status
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.program_kinds import kind_in
+from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.signed_document import format_timestamp
 from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
@@ -134,7 +135,8 @@ class StatusReport:
 
     def _describe_round(self, status: Mapping[str, Any]) -> Iterator[str]:
         summary = self._summary
-        yield f"{status['name']}: round {summary.current_round}, {status['phase']}; {summary.rounds} rounds merged"
+        name = escape_to_single_line(status["name"])
+        yield f"{name}: round {summary.current_round}, {status['phase']}; {summary.rounds} rounds merged"
         if self._fit.problem:
             yield from self._fit.problem
         elif (wait := self._wait.report) is not None:

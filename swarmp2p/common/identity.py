@@ -330,5 +330,6 @@ def _load_keystore(path: Path, text: str, password: str | None) -> Key:
 def _invalid_key_file_error(path: Path) -> ConfigError:
     return ConfigError(
         f"{path} is not a valid key file.",
-        "A key file must contain 64 hexadecimal digits or an Ethereum JSON keystore.",
+        "A key file must contain 64 hexadecimal digits or an Ethereum JSON keystore. If it is damaged, restore it "
+        "from a backup.",
     )

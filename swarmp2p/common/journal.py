@@ -3,7 +3,8 @@ transactions.
 
 A signature is written here before it leaves the process, and one that contradicts an earlier signature is refused
 (docs/reference/protocol.md, sections 7 and 10). Never restore an old copy of a journal. An honest member could then sign two
-conflicting messages, which is the one misconduct that the contract can prove.
+conflicting messages, which is the one misconduct that the contract can prove. For the same reason, a member whose journal
+was damaged gets an empty one, and signs nothing in the round that is being merged.
 """
 
 import sqlite3
@@ -11,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarmp2p.common.damaged_files import damaged_copy_of, find_database_damage, is_empty_file, set_database_aside
 from swarmp2p.common.files import SqliteStoreBase
 from swarmp2p.core.errors import Contradiction
 from swarmp2p.core.local_state import ModelValidationReport, PublishedModelUpdate
@@ -31,6 +33,7 @@ CREATE TABLE IF NOT EXISTS sent (
 """
 
 
+_MARK_AS_REPLACEMENT_SQL = "INSERT OR IGNORE INTO own VALUES ('replacement', x'', x'', 0, 0);"
 _RETAINED_FILE_DB_KEY_PREFIX = "file "
 """The prefix of the names of rows in the table `own` that record a retained file."""
 
@@ -62,11 +65,13 @@ class CrashRecoveryJournal(SqliteStoreBase):
     """
 
     def __init__(self, path: Path) -> None:
-        hint = (
-            "The journal keeps this peer from signing conflicting messages, so do not delete it while the swarm "
-            "is running. Check the disk for errors first."
-        )
-        super().__init__(path, _SQL_SCHEMA, "journal", hint)
+        if is_empty_file(path) or find_database_damage(path, _check_texts):
+            set_database_aside(path, "The member starts a new journal, and signs nothing in a merge that has begun.")
+        is_replacement = damaged_copy_of(path).exists() and not path.exists()
+        schema = _SQL_SCHEMA + _MARK_AS_REPLACEMENT_SQL if is_replacement else _SQL_SCHEMA
+        super().__init__(path, schema, "journal", "Check the file's permissions and the disk.")
+        self._last_unknown_round = 0
+        """The last round in which this member may have made signatures that the journal lacks."""
         self._swarm_suffix = ""
 
     def open_swarm(self, salt: bytes) -> None:
@@ -79,6 +84,22 @@ class CrashRecoveryJournal(SqliteStoreBase):
         with self._transaction() as db:
             names = [(name + self._swarm_suffix, name) for name in ("update", "report")]
             db.executemany("UPDATE OR IGNORE own SET name = ? WHERE name = ?", names)
+
+    def sit_out_if_lost(self, last_sealed_round: int) -> None:
+        """Rule out signatures up to a round, if this journal has replaced a damaged one. Call this after `open_swarm`.
+
+        Only the first call for a swarm sets the round, so further restarts do not extend the pause.
+        """
+        with self._mutex:
+            is_replacement = self._db.execute("SELECT 1 FROM own WHERE name = 'replacement'").fetchone()
+        if is_replacement and self._get_row("unknown") is None:
+            self._set_row("unknown", b"", b"", last_sealed_round, 0)
+        row = self._get_row("unknown")
+        self._last_unknown_round = 0 if row is None else row[2]
+
+    def may_sign(self, round_: int) -> bool:
+        """Return whether the journal has all that this member has signed in a round. This call does not block."""
+        return round_ > self._last_unknown_round
 
     def check_consistent(self, body: RoundMessage) -> None:
         """Raise `Contradiction` if this peer has already signed a message that contradicts `body`."""
@@ -213,6 +234,17 @@ class CrashRecoveryJournal(SqliteStoreBase):
         with self._mutex:
             rows = self._db.execute("SELECT intent, nonce, raw FROM sent ORDER BY nonce, number").fetchall()
         return [PendingTransaction(*row) for row in rows]
+
+
+def _check_texts(db: sqlite3.Connection) -> str:
+    """Describe any damage that has turned the rows' texts, which are all ASCII, into something else."""
+    tables = {name for (name,) in db.execute("SELECT name FROM sqlite_master")}
+    for table, texts in (("signed", "kind || subject || says || mask"), ("own", "name"), ("sent", "intent")):
+        if table.encode() in tables:
+            for (text,) in db.execute(f"SELECT {texts} FROM {table}"):
+                if not (isinstance(text, bytes) and text.isascii() and text.decode().isprintable()):
+                    return "an entry is unreadable"
+    return ""
 
 
 def _make_per_swarm_db_key_suffix(salt: bytes) -> str:

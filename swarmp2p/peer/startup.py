@@ -562,6 +562,8 @@ async def restore_local_state(context: Context) -> None:
 
     def read() -> None:
         journal.open_swarm(context.view.salt)
+        journal.sit_out_if_lost(context.view.round - int(context.view.phase is not Phase.MERGING))
+        CompressionResidualStore(context.site.home.path).set_aside_if_damaged()
         update = journal.update()
         position = LinePosition.load(context.site.home.path)
         if position is not None and position.has_moved_back(context.view):

@@ -36,6 +36,7 @@ from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.creating import load_own_swarm
 from swarmp2p.peer.hosting.experiments import has_experiment, is_switch_unfinished, select_experiment
 from swarmp2p.peer.hosting.home_description import is_usual_manifest
+from swarmp2p.peer.hosting.home_repair import repair_home
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings, open_or_create_home
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
@@ -94,6 +95,7 @@ def plan_fleet(
             "This is a project folder with a training script, but the devices of a fleet run their own learner.",
             "Invite partners with `swarmp2p open`, or run `swarmp2p fleet` in another directory.",
         )
+    repair_home(home, folder / MANIFEST_FILE)
     with open_or_create_home(home) as opened:
         if is_switch_unfinished(home, folder / MANIFEST_FILE) and is_usual_manifest(home, folder / MANIFEST_FILE):
             select_experiment(home, folder / MANIFEST_FILE, None)

@@ -20,6 +20,7 @@ from markupsafe import Markup
 from swarmp2p.common.csv_output import format_csv, iter_csv
 from swarmp2p.common.json_output import iter_json
 from swarmp2p.common.paged import PagedList
+from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.audit.report import AuditReport, report_to_json
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms import summary
@@ -138,6 +139,7 @@ def render_report(
     )
     page = template.from_string((files(__package__) / "report" / REPORT_PAGE_FILE).read_text(encoding="utf-8")).render(
         _overview_template_variables(state),
+        swarm_name=escape_to_single_line(state.manifest.name),
         members=members,
         curves=_render_curves_svg(state, rounds, plotted_members),
         grids=tables_with_files[: len(grids)],

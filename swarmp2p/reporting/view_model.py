@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT
 from swarmp2p.common.identity import keccak256
+from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms.summary import single_founder_trust_warning
 from swarmp2p.core.chain_view import Member, View
@@ -84,7 +85,7 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
     """
     view, manifest = state.view, state.manifest
     swarm = {
-        "name": manifest.name,
+        "name": escape_to_single_line(manifest.name),
         "purpose": manifest.purpose,
         "experiment": None if state.experiment == DEFAULT_EXPERIMENT else state.experiment,
         "every": manifest.every or 0,

@@ -1,16 +1,19 @@
 """The journal survives a restart and refuses contradictions."""
 
 import sqlite3
+from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from swarmp2p.common.files import sqlite_disk_full_to_quota_error
 from swarmp2p.common.journal import CrashRecoveryJournal
-from swarmp2p.core.errors import ConfigError, Contradiction, QuotaExceeded
+from swarmp2p.core.errors import Contradiction, QuotaExceeded
 from swarmp2p.core.local_state import ModelValidationReport, PublishedModelUpdate
 from swarmp2p.core.messages import Attestation, Claim, Objection, RoundMessage
 from swarmp2p.core.types import UpdateObjectionReason, ValidationReportFlag
+from tests.peer.damage import empty, flip_block, truncate, zero_all, zero_block
 
 INPUTS = b"\x07" * 32
 A, B, C = b"\x0a" * 32, b"\x0b" * 32, b"\x0c" * 32
@@ -103,10 +106,20 @@ def test_update_report_and_pending_transactions_persist_across_a_restart(tmp_pat
     journal.close()
 
 
-def test_corrupt_file_raises_config_error(tmp_path: Path) -> None:
-    (tmp_path / "j").write_bytes(b"not a database, but long enough to be looked at" * 40)
-    with pytest.raises(ConfigError, match="journal"):
-        CrashRecoveryJournal(tmp_path / "j")
+@pytest.mark.parametrize("damage", [truncate, empty, zero_all, zero_block, flip_block])
+def test_a_damaged_journal_is_replaced_by_one_that_sits_out_one_round(tmp_path: Path, damage: Any) -> None:
+    def restart(last_sealed_round: int) -> list[bool]:
+        with closing(CrashRecoveryJournal(tmp_path / "j")) as journal:
+            journal.open_swarm(b"salt")
+            journal.sit_out_if_lost(last_sealed_round)
+            return [journal.may_sign(round_) for round_ in (7, 8)]
+
+    assert restart(7) == restart(7) == [True, True]
+    damage(tmp_path / "j")
+    damaged = (tmp_path / "j").read_bytes()
+    CrashRecoveryJournal(tmp_path / "j").close()  # A command may open the home before a peer does.
+    assert (tmp_path / "j.damaged").read_bytes() == damaged
+    assert restart(7) == restart(8) == [False, True]
 
 
 def test_full_disk_raises_quota_exceeded_without_a_partial_write(tmp_path: Path) -> None:

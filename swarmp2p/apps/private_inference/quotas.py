@@ -4,6 +4,7 @@ import sqlite3
 from collections.abc import Mapping
 from pathlib import Path
 
+from swarmp2p.common.damaged_files import damaged_file_error, find_database_damage
 from swarmp2p.common.files import SqliteStoreBase
 from swarmp2p.core.types import Address
 
@@ -25,12 +26,10 @@ class ClientQueryQuotaStore(SqliteStoreBase):
     """
 
     def __init__(self, path: Path, swarm: Address, limits: Mapping[Address, int], period: float) -> None:
-        super().__init__(
-            path,
-            _SCHEMA,
-            "inference quota database",
-            "Restore the file from a backup. Without it, every client's quota usage is reset to zero.",
-        )
+        hint = "Restore the file from a backup. Without it, every client's quota usage is reset to zero."
+        if damage := find_database_damage(path):
+            raise damaged_file_error(path, damage, hint)
+        super().__init__(path, _SCHEMA, "inference quota database", hint)
         self.limits = limits
         self._swarm = swarm
         self._period = period

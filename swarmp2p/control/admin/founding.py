@@ -13,6 +13,7 @@ from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key, parse_address
+from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.audit.invitation_chain import require_all_members_invited
 from swarmp2p.control.chain.accounts import Account, ByHand
 from swarmp2p.control.chain.contract import SwarmContract, deploy_swarm_contract
@@ -166,6 +167,12 @@ def complete_draft_manifest(manifest: Manifest, model: Path) -> Manifest:
     if manifest.version >= 5:
         manifest = replace(manifest, best_model_rule="combined" if rule.OF_THE_MEAN else "strict")
     return derive_timeouts(manifest.with_genesis(hashed.digest, hashed.size, schema.digest, update.size, update.digest))
+
+
+def require_printable_name(name: str) -> None:
+    """Raise `ConfigError` for a new swarm's name that could forge or reorder the lines in which it is shown."""
+    if "\t" in name or escape_to_single_line(name) != name:
+        raise ConfigError(f"{name!r} is not a valid `name` for a swarm.", "Use printable characters on one line.")
 
 
 def normalize_draft_manifest(manifest: Manifest) -> Manifest:

@@ -318,7 +318,7 @@ DEMO_SWARM_PURPOSE_TEXT = "Trying out swarmp2p, on made-up data."
 def log_draft_manifest_warnings(manifest: Manifest) -> None:
     """Log a warning for each setting that the founders may want to change before they sign."""
     for warning in draft_manifest_warnings(manifest):
-        _log.warning("%s: %s", manifest.name, warning)
+        _log.warning("%s: %s", escape_to_single_line(manifest.name), warning)
 
 
 def draft_manifest_warnings(manifest: Manifest) -> list[str]:

@@ -6,6 +6,8 @@ its personal layers would have seen data that the experiment may hold out.
 Personal layers fit only the shared tensors with which they were trained. `personal/scored/CONTRACT-DIGEST.safetensors`
 therefore has those with which a merged model was scored, for as long as it is or may become the best one.
 `personal/CONTRACT.best.safetensors` is a link to the best model's file.
+
+No other member has these tensors, so each file has a checksum, and a damaged one is an error.
 """
 
 import logging
@@ -15,13 +17,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from swarmp2p.common.damaged_files import damaged_file_error
 from swarmp2p.common.files import fsync_directory, link_or_copy
 from swarmp2p.common.home import PERSONAL_WEIGHTS_FOLDER
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core.errors import LearnerFailed, MalformedModel, SchemaMismatch
 from swarmp2p.core.types import Address, Digest
-from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.personal_layers import list_personal_layers
+from swarmp2p.peer.files.checked_tensors import add_checksum, find_tensor_damage
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 _log = logging.getLogger(__name__)
@@ -30,6 +33,7 @@ UNSCORED_MODEL_WARNING = (
     "This member has not scored the best model, so it has no personal layers that go with it. Its latest ones may fit that "
     "model poorly. Evaluate the result, or use the latest model."
 )
+_DAMAGE_HINT = "Restore the file from a backup. To train the personal layers anew, move it away."
 _BEST_SUFFIX = ".best.safetensors"
 
 
@@ -70,6 +74,8 @@ class PersonalWeightsFile:
         self._is_staged = False
         if learner.save_personal_weights is not None:
             self._is_staged = learner.save_personal_weights(self._staged)
+        if self._is_staged:
+            add_checksum(self._staged)
 
     def commit(self) -> None:
         """Replace the saved tensors by the staged ones. Until then, a restart repeats the interval from the older ones."""
@@ -118,6 +124,8 @@ class ScoredPersonalWeights:
     def find_or_warn(self, model: Digest, latest: Digest) -> Path | None:
         """Return the result of `find`, and warn once if an earlier model must do with the layers of the `latest` one."""
         path = self.find(model)
+        if path is not None:
+            _require_intact(path)
         has_layers = any((self._folder / f"{contract}.safetensors").exists() for contract in self._contracts)
         if path is None and model != latest and has_layers and not self._has_warned:
             self._has_warned = True
@@ -148,6 +156,7 @@ class ScoredPersonalWeights:
         save = learner.save_personal_weights
         if save is None or self.find(model) is not None or not save(self._staged):
             return
+        add_checksum(self._staged)
         own = self._contracts[0]
         with self._lock:
             self._folder.mkdir(exist_ok=True, mode=0o700)
@@ -199,6 +208,8 @@ def find_personal_layers(
     for path in (*matching, latest[0].with_suffix(_BEST_SUFFIX), *latest):
         with suppress(FileNotFoundError):  # A running peer may have just replaced it.
             if path.exists():
+                if damage := find_tensor_damage(path):
+                    raise damaged_file_error(path, damage, _DAMAGE_HINT)
                 names = list_personal_layers(path)
                 return PersonalLayers(path, names, path in matching) if names else None
     return None
@@ -219,10 +230,16 @@ def _restore_first(paths: list[Path], learner: LearnerCapabilities) -> None:
         _log.info("Restored this member's personal layers from %s", path)
 
 
+def _require_intact(path: Path) -> None:
+    if damage := find_tensor_damage(path):
+        problem = f"Cannot restore this member's personal layers from {path}, which is damaged: {damage}."
+        raise LearnerFailed(problem, _DAMAGE_HINT)
+
+
 def _load(path: Path, learner: LearnerCapabilities) -> None:
     assert learner.load_personal_weights is not None
+    _require_intact(path)
     try:
-        read_schema(path)
         learner.load_personal_weights(path)
     except (MalformedModel, SchemaMismatch) as error:
         raise LearnerFailed(

@@ -17,10 +17,16 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from swarmp2p.common.damaged_files import DamagedFile
 from swarmp2p.common.experiment_names import experiment_folder, find_experiment_files, list_earlier_model_sources
 from swarmp2p.common.files import expand_user, fsync_directory, fsync_file, link_or_copy
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
-from swarmp2p.common.project_dir import MANIFEST_FILE, read_saved_command_state, save_command_state
+from swarmp2p.common.project_dir import (
+    MANIFEST_FILE,
+    read_replaceable_state,
+    read_saved_command_state,
+    save_command_state,
+)
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import ModelKind as ModelKind
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable, SwarmError
@@ -118,7 +124,10 @@ class SavedSwarm(NamedTuple):
 def read_saved_swarm(home: Path) -> SavedSwarm | None:
     """Return the swarm of a home's saved models, or None if no peer has saved any."""
     folder = home / SAVED_MODELS_FOLDER
-    state = read_saved_command_state(folder / _SWARM_FILE) if folder.is_dir() else {}
+    try:
+        state = read_saved_command_state(folder / _SWARM_FILE) if folder.is_dir() else {}
+    except DamagedFile as error:
+        raise DamagedFile(error.args[0], "Start the peer, which writes it again.") from None
     return SavedSwarm(bytes.fromhex(state["contract"].removeprefix("0x")), state["rule"]) if state else None
 
 
@@ -321,9 +330,8 @@ class SavedModels:
         self._keeps_fallback = keeps_fallback
         self._flushed: dict[ModelKind, tuple[Path | None, float]] = {}
         swarm = {"contract": f"0x{contract.hex()}", "rule": rule.id}
-        with suppress(ConfigError):  # A damaged file is replaced.
-            if read_saved_command_state(self._folder / _SWARM_FILE) == swarm:
-                return
+        if read_replaceable_state(self._folder / _SWARM_FILE) == swarm:
+            return
         for kind in MODEL_KINDS:
             self.remove(kind)
         save_command_state(self._folder / _SWARM_FILE, swarm)

@@ -15,12 +15,12 @@ from pathlib import Path
 import trio
 
 from swarmp2p.common.experiment_names import current_experiment, experiment_folder, find_experiment_files
-from swarmp2p.common.files import open_atomic_write
+from swarmp2p.common.files import expand_user, open_atomic_write
 from swarmp2p.common.home import Home
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, MANIFEST_FILE, write_file_readable_by_others
-from swarmp2p.control.admin.founding import Founded, complete_draft_manifest
+from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, require_printable_name
 from swarmp2p.control.devchain.embedded.process import require_chain_extra
 from swarmp2p.control.terms.draft import Draft, Layer, changed_peer_settings
 from swarmp2p.control.terms.invitation import Invitation
@@ -36,6 +36,7 @@ from swarmp2p.ml.auto_method.model_files import match_method, upgrade_recipe
 from swarmp2p.ml.merge.registry import require_current_rule, rule_from_draft, rule_from_id
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_schema
 from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.files.saved_models import list_saved_models
 from swarmp2p.peer.hosting.experiments import (
     Restart,
     forget_transactions,
@@ -46,6 +47,7 @@ from swarmp2p.peer.hosting.experiments import (
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.handover import sign_handover
 from swarmp2p.peer.hosting.home_description import describe_home
+from swarmp2p.peer.hosting.home_repair import other_key_error, repair_first_model, repair_home
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, require_learner_fits, start_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.learner_defaults import with_learner_defaults
@@ -61,7 +63,7 @@ from swarmp2p.peer.hosting.relay_changes import choose_relays
 from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.start_model import StartModel, catch_up_with_chain, find_start_model, parse_start_from
 from swarmp2p.peer.hosting.stated_settings import record_stated_settings
-from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
+from swarmp2p.peer.hosting.stored_role import Role, read_role, require_no_lost_file
 from swarmp2p.peer.hosting.succession import deploy_experiment, invite_founder, store_best_model, waiting_for
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
@@ -92,6 +94,7 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         require_true_or_false("validators", validators)
     stated = SwarmDraft(arguments, has_learner=setup.options.learner is not None)
     relays = None if arguments.get("relay") is None else read_relay_strings(arguments["relay"])
+    repair_home(expand_user(setup.options.home), setup.manifest)
     with open_or_create_home(setup.options.home) as home, ExitStack() as stack:
         departure = await _prepare_departure(home, setup, stated, arguments)
         start = None if departure is None else departure.start
@@ -121,6 +124,8 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
             setup, options=replace(setup.options, listen=listen, announce=settings.announce, settings=peer_settings)
         )
         setup = replace(setup, rounds=stated.rounds, recovers=arguments.get("recover") is True)
+        if stored is None and start is None:
+            require_printable_name(draft.name)
         if stored is not None:
             await _require_same_swarm(home, setup, stored, stated, draft, arguments)
             stated.warn_of_late_facts(stored)
@@ -241,6 +246,8 @@ def load_own_swarm(manifest: Path, home: Path, founder: bytes) -> Manifest | Non
             )
         return None
     terms = load_manifest(manifest)
+    if terms.founders != (founder,) and read_role(home, terms) is Role.FOUNDER:
+        raise other_key_error(home, founder, terms.founders[0])
     if terms.founders != (founder,) or describe_home(home, manifest).role is not Role.FOUNDER:
         raise ConfigError(
             f"The swarm in {manifest} was not created with the home directory {home}.",
@@ -257,7 +264,10 @@ async def _require_same_swarm(
     model = home.path / INITIAL_MODEL_FILE
     roster = FounderRecords(home.path, home.key).roster.current
     origin = roster.origin_of(stored.contract)
-    differences = await trio.to_thread.run_sync(lambda: [*stated.differences_from(stored, model, origin)])
+    await trio.to_thread.run_sync(repair_first_model, home.path, stored)
+    # All models of a swarm have the same tensors, so any of them shows the training method.
+    template = next(filter(Path.exists, [model, *(path for _, path in list_saved_models(home.path, "latest"))]), model)
+    differences = await trio.to_thread.run_sync(lambda: [*stated.differences_from(stored, template, origin)])
     origin = roster.origin_of(roster.first_part(stored.contract))
     if (start := arguments.get("start_from")) is not None and ":".join(parse_start_from(start)) != origin.start_from:
         differences.append(f"`start_from` is {start}, but the swarm started from {origin.start_from or 'a new model'}")

@@ -15,9 +15,16 @@ from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import Home
 from swarmp2p.common.liveness import running_since
 from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, MANIFEST_FILE, STUDIES_DIR, write_file_readable_by_others
+from swarmp2p.common.project_dir import (
+    BUILTIN_BLOCKCHAIN_DIR,
+    INITIAL_MODEL_FILE,
+    MANIFEST_FILE,
+    STUDIES_DIR,
+    write_file_readable_by_others,
+)
 from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.control.chain.contract import SwarmContract
+from swarmp2p.control.devchain.embedded.integrity import require_chain_not_emptied
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.validator.departure import require_replaceable
@@ -43,6 +50,7 @@ from swarmp2p.peer.hosting.home_description import (
     remember_manifest,
     remember_role,
 )
+from swarmp2p.peer.hosting.home_repair import other_key_error, repair_home
 from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
 from swarmp2p.peer.hosting.membership import Membership, fetch_renewal, watch_slow_start
@@ -157,6 +165,15 @@ async def require_learner_fits(learner: Learner | LearnerThread | None, schema: 
         await thread.call(lambda _: thread.capabilities.read_weights(partial(require_weights_match_schema, schema)))
 
 
+def _require_own_key(home: Home, description: HomeDescription) -> None:
+    """Raise `DamagedFile` if a ticket's holder has another key than the one that the founder has admitted."""
+    invitation = description.invitation
+    if description.role is Role.TICKET_HOLDER and invitation is not None:
+        admitted = _open_roster(home, description).current.admissions
+        if invitation.invite.invitee in admitted and home.key.address not in (*admitted, invitation.invite.invitee):
+            raise other_key_error(home.path, home.key.address, invitation.invite.invitee)
+
+
 def _require_seat_is_served(description: HomeDescription) -> None:
     """Raise `ConfigError` if a partner's peer would run without the validator on which the other sites count."""
     if description.holds_consortium_seat and running_since(description.path / STUDIES_DIR) is None:
@@ -171,6 +188,7 @@ def _require_seat_is_served(description: HomeDescription) -> None:
 @asynccontextmanager
 async def open_member(setup: MemberSetup) -> AsyncIterator[HostedMember]:
     """Lock the home of a founded swarm's member, and start that member. A missing key is created."""
+    repair_home(expand_user(setup.options.home), setup.manifest)
     if is_switch_unfinished(expand_user(setup.options.home), setup.manifest) and is_usual_manifest(
         expand_user(setup.options.home), setup.manifest
     ):
@@ -199,6 +217,9 @@ async def start_member(
     description = describe_home(home.path, setup.manifest)
     if not setup.is_errand:
         _require_seat_is_served(description)
+    _require_own_key(home, description)
+    if description.hosts_chain and setup.manifest.exists():
+        require_chain_not_emptied(home.path / BUILTIN_BLOCKCHAIN_DIR)
     settings = description.settings
     options = _with_stored_options(setup.options, description, home)
     roster = _open_roster(home, description)

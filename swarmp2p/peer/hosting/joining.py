@@ -52,7 +52,8 @@ from swarmp2p.peer.hosting.experiments import (
 )
 from swarmp2p.peer.hosting.following import allows_validator
 from swarmp2p.peer.hosting.founder_contact import NO_SECRET, find_founder
-from swarmp2p.peer.hosting.home_description import describe_home, remember_role
+from swarmp2p.peer.hosting.home_description import describe_home, is_manifest_of, remember_role
+from swarmp2p.peer.hosting.home_repair import repair_home
 from swarmp2p.peer.hosting.hosted_member import (
     HostedMember,
     MemberSetup,
@@ -110,6 +111,7 @@ async def prepare_home(
 ) -> None:
     """Make a home that of a member of an experiment, or with None, of its current one. See `redeem_ticket` for errors."""
     path = expand_user(setup.options.home)
+    repair_home(path, setup.manifest, ticket)
     require_no_lost_file(path)
     require_true_or_false("allow_validator", allow_validator)
     if allow_validator:
@@ -121,7 +123,12 @@ async def prepare_home(
         with Home.open(path, create=False):
             select_experiment(path, setup.manifest, experiment if has_it else None)
     if unused := read_unused_ticket(ticket, setup.manifest, path):
-        await redeem_ticket(unused, setup, experiment)
+        try:
+            await redeem_ticket(unused, setup, experiment)
+        except _OtherSwarm:
+            # If the founder has moved on, a member that has lost its invitation gets the next one when it follows.
+            if (path / INVITATION_FILE).exists() or not is_manifest_of(path, setup.manifest):
+                raise
     elif not has_it and experiment is not None:
         known = (
             None if ticket is None or (is_ticket_file(ticket) and not os.path.exists(ticket)) else _parse_ticket(ticket)
@@ -136,7 +143,7 @@ async def prepare_home(
 
 def require_trainer(home: Path) -> None:
     """Raise `ConfigError` if the member in `home` has used its ticket to join as an observer."""
-    if not Invitation.load(home / INVITATION_FILE).invite.max_weight:
+    if (home / INVITATION_FILE).exists() and not Invitation.load(home / INVITATION_FILE).invite.max_weight:
         raise ConfigError(
             f"The member in {home} joined with learner=None, so it cannot train.",
             "Ask the founder for a new ticket, and use it with a new home directory.",
@@ -159,6 +166,8 @@ def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) ->
         return None
     if ticket is None or (isinstance(ticket, PathLike) and not os.path.exists(ticket)):
         lost = [path for path in (manifest, home / INVITATION_FILE) if not path.exists()]
+        if used is not None and lost == [home / INVITATION_FILE]:  # The founder knows the member by its key.
+            return find_founder(home, load_manifest(manifest))
         if used is not None and len(lost) == 1:
             raise lost_file_error(lost[0])
     if not isinstance(ticket, str | PathLike):
@@ -213,8 +222,12 @@ def _read_ticket_file(path: Path) -> str:
         ) from None
 
 
+class _OtherSwarm(ConfigError):
+    """The error raised when a ticket leads to another swarm than the home's."""
+
+
 def _other_swarm_error(manifest: Path) -> ConfigError:
-    return ConfigError(
+    return _OtherSwarm(
         f"The ticket is not for the swarm in {manifest}.",
         "To join the founder's next experiment, pass its name as `experiment`. For another founder's swarm, use a new "
         "home directory, and remove that file unless it is in the old one.",

@@ -15,10 +15,12 @@ from pathlib import Path
 import trio
 
 from swarmp2p.common.child_process import keep_running
+from swarmp2p.common.damaged_files import DamagedFile
 from swarmp2p.common.home import Home
 from swarmp2p.common.ports import require_free_ports
 from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.common.restore_detection import was_restored
+from swarmp2p.control.devchain.embedded.integrity import fold_in_log, require_intact_chain
 from swarmp2p.control.devchain.embedded.process import chain_process, is_chain_running, open_chain_process
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, PortInUse
@@ -78,6 +80,7 @@ def run_embedded_chain(home: Path, timeout: float = CHAIN_PORT_RELEASE_TIMEOUT, 
     folder = home / BUILTIN_BLOCKCHAIN_DIR
     port = port or NodeSettings.load(home).chain_port
     with ExitStack() as stack:
+        stack.callback(fold_in_log, folder)
         for attempt in range(1, START_ATTEMPTS + 1):
             if not port or _is_served(folder, port, timeout):
                 break
@@ -85,6 +88,7 @@ def run_embedded_chain(home: Path, timeout: float = CHAIN_PORT_RELEASE_TIMEOUT, 
                 stack.enter_context(chain_process(folder, port))
                 break
             except ChainUnreachable:
+                require_intact_chain(folder)
                 if attempt == START_ATTEMPTS:
                     raise
         yield bool(port)
@@ -96,6 +100,7 @@ async def supervise_embedded_chain(home: Path, port: int) -> AsyncIterator[None]
 
     Raises:
         PortInUse: If another program has the port.
+        DamagedFile: If the chain's database is damaged.
         ChainUnreachable: If the chain does not start, or fails repeatedly later.
     """
     folder = home / BUILTIN_BLOCKCHAIN_DIR
@@ -107,15 +112,22 @@ async def supervise_embedded_chain(home: Path, port: int) -> AsyncIterator[None]
 
     async def run_once() -> None:
         if not await is_served():
-            async with open_chain_process(folder, port, _log.warning):
-                has_started.set()
-                await trio.sleep_forever()
+            try:
+                async with open_chain_process(folder, port, _log.warning):
+                    has_started.set()
+                    await trio.sleep_forever()
+            except ChainUnreachable:
+                await trio.to_thread.run_sync(require_intact_chain, folder)
+                raise
+            finally:
+                with trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(fold_in_log, folder)
         has_started.set()
         while is_chain_running(folder):
             await trio.sleep(_TAKEOVER_POLL_INTERVAL)
 
     def on_failure(error: Exception) -> None:
-        if has_started.is_set():
+        if has_started.is_set() and not isinstance(error, DamagedFile):
             _log.warning("%s Restarting it.", error.args[0] if isinstance(error, ChainUnreachable) else error)
         elif not isinstance(error, ChainUnreachable) or next(attempts) == START_ATTEMPTS:
             raise error

@@ -45,6 +45,7 @@ from swarmp2p.peer.files.saved_models import (
 from swarmp2p.peer.hosting.ending import pause_training
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.handover import HandoverPlan, History, plan_handover
+from swarmp2p.peer.hosting.home_repair import is_first_model_of
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, start_member
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
 from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
@@ -173,7 +174,7 @@ def _find_intact_model(folder: Path, terms: Manifest, digest: Digest) -> Path | 
     if intact := next((path for path in saved if hash_file(path).digest == digest), None):
         return intact
     initial = folder / INITIAL_MODEL_FILE
-    return initial if digest == terms.genesis and initial.exists() else None
+    return initial if digest == terms.genesis and initial.exists() and is_first_model_of(terms, initial) else None
 
 
 async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | None) -> History | None:

@@ -4,7 +4,8 @@ import os
 from enum import Enum
 from pathlib import Path
 
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.damaged_files import set_aside
+from swarmp2p.common.project_dir import read_replaceable_state, save_command_state
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 
@@ -28,6 +29,12 @@ def read_role(home: Path, terms: Manifest) -> Role | None:
     """Return the stored role in a swarm, or None if the home has none for it yet."""
     roles, _ = _read(home)
     return roles.get(_swarm_id(terms))
+
+
+def read_roles(home: Path) -> dict[str, Role]:
+    """Return the stored role in each swarm. A damaged file is set aside, so that the roles are derived again."""
+    roles, _ = _read(home)
+    return roles
 
 
 def write_role(home: Path, terms: Manifest, role: Role, files: list[str]) -> None:
@@ -62,8 +69,9 @@ def _read(home: Path) -> tuple[dict[str, Role], list[str]]:
     path = home / ROLE_FILE
     if not os.path.exists(path):
         return {}, []
-    state = read_saved_command_state(path)
+    state = read_replaceable_state(path)
     try:
         return {swarm: Role(value) for swarm, value in state["roles"].items()}, [*map(os.fspath, state["files"])]
     except (AttributeError, KeyError, TypeError, ValueError):
-        raise ConfigError(f"{path} is damaged.", "Restore it from a backup, or delete it.") from None
+        set_aside(path, "It is written again.")
+        return {}, []

@@ -188,6 +188,9 @@ class RoundMessenger:
     async def sign(self, action: Sign) -> None:
         """Sign a message and send it. The signature is written to the journal before it leaves the process."""
         ctx, body = self._ctx, action.body
+        if not ctx.site.home.journal.may_sign(body.round):
+            _log.warning("This member signs nothing in the current round, because its journal was damaged")
+            await trio.sleep_forever()
         ctx.report_step(ROUND_STEP_BY_MESSAGE_TYPE[type(body).__name__], body.round)
         signature = ctx.site.key.sign(signing_digest(body, ctx.domain, keccak256))
         await trio.to_thread.run_sync(ctx.site.home.journal.record_signature, body, signature)

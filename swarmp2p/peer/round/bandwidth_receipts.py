@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 import trio
 
+from swarmp2p.common.damaged_files import find_database_damage, set_database_aside
 from swarmp2p.common.home import DOWNLOAD_RECEIPTS_DB_FILE
 from swarmp2p.core.errors import MessageRefused, QuotaExceeded, SwarmError
 from swarmp2p.core.messages import Receipt
@@ -114,12 +115,13 @@ class TransferReceiptExchange:
                 store.close()
 
     async def _open_store(self) -> TransferReceiptStore:
-        """Open the receipt store, retrying while the disk is full."""
+        """Open the receipt store, retrying while the disk is full. A damaged one is replaced."""
+        path = self._ctx.site.home.path / DOWNLOAD_RECEIPTS_DB_FILE
+        if await trio.to_thread.run_sync(find_database_damage, path):
+            set_database_aside(path, "`swarmp2p meter` no longer counts the traffic that it recorded.")
         while True:
             try:
-                return await trio.to_thread.run_sync(
-                    TransferReceiptStore, self._ctx.site.home.path / DOWNLOAD_RECEIPTS_DB_FILE
-                )
+                return await trio.to_thread.run_sync(TransferReceiptStore, path)
             except QuotaExceeded as error:
                 _log.warning(
                     "Could not open the database of bandwidth receipts, which record data transfers (retrying): %s",

@@ -82,6 +82,7 @@ class CarryOver:
         path = min(for_head if model == head else from_head, default=None)
         if path is not None and path in self._unverified:
             if not await self._ctx.run_in_thread(partial(_is_intact, path)):
+                _log.warning("%s is damaged, so the next round starts from the merged model alone", path)
                 self._remove({path})
                 return None
             self._unverified.discard(path)

@@ -6,6 +6,7 @@ so it also notices an end that happened in its absence.
 """
 
 import logging
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -20,6 +21,7 @@ from swarmp2p.core.round_rules import best_model
 from swarmp2p.ml.update_guard import UpdateGuard
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.personal_weights import PersonalWeightsFile
+from swarmp2p.peer.files.saved_models import find_served_models
 from swarmp2p.peer.round.best_score import BestScore
 from swarmp2p.peer.round.carry_over import CarryOver
 from swarmp2p.peer.round.residual import CompressionResidualStore
@@ -59,6 +61,17 @@ class LinePosition:
         return self.salt == view.salt.hex() and has_head_moved_back(view, self.head_round, self.merged_rounds)
 
 
+def _rebuild_position(ctx: Context) -> LinePosition:
+    """Replace a damaged position by what the saved models show. Without any, the result is on no line."""
+    _log.warning("%s is damaged, and is written again", ctx.site.home.path / LINE_FILE)
+    with suppress(SwarmError, OSError):
+        if (saved := find_served_models(ctx.site.home.path, "latest")) is not None:
+            if saved.swarm.contract == ctx.manifest.contract:
+                return LinePosition(ctx.view.salt.hex())  # The swarm's whole line is then searched for a rollback.
+            return LinePosition(head=saved.paths[0].name.rpartition("-")[2])
+    return LinePosition()
+
+
 class LineState:
     """The peer's own state of one line. The learner holds the rest."""
 
@@ -76,6 +89,8 @@ class ModelLine:
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self._position = LinePosition.load(ctx.site.home.path)
+        if self._position == LinePosition():
+            self._position = _rebuild_position(ctx)
         self.state = LineState(ctx)
         self.personal_weights = PersonalWeightsFile(ctx.site.home.path, ctx.manifest.contract, ctx.site.roster.current)
         """The personal layers. When a line ends, they return to those of the new head, if this member still has them."""

@@ -2,14 +2,21 @@
 
 import uuid
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
+from swarmp2p.common.damaged_files import set_aside
 from swarmp2p.common.files import replace_nonatomic
+from swarmp2p.common.project_dir import read_replaceable_state, save_command_state
+from swarmp2p.core.errors import QuotaExceeded
 from swarmp2p.core.types import Digest
+from swarmp2p.dataplane.content.unixfs import hash_file
 
 COMPRESSION_RESIDUAL_FILE = "residual.safetensors"
 COMPRESSION_RESIDUAL_BACKUP_FILE = "residual-before.safetensors"
 """The file that keeps the residual from before an update trained from a model that was not yet the head."""
+RESIDUAL_DIGEST_FILE = "residual.json"
+"""The file with the digest of the last residual, by which the next start notices damage."""
 
 
 class CompressionResidualStore:
@@ -19,10 +26,17 @@ class CompressionResidualStore:
 
     def __init__(self, home: Path) -> None:
         self._file, self._backup = home / COMPRESSION_RESIDUAL_FILE, home / COMPRESSION_RESIDUAL_BACKUP_FILE
+        self._digest_file = home / RESIDUAL_DIGEST_FILE
         self._speculative_base: Digest | None = None
         """The model from which the last update was trained, while it is unknown whether that model becomes the head."""
         for stale in home.glob(f"{self._file.stem}*.new"):  # These files were left behind by a killed process.
             stale.unlink(missing_ok=True)
+
+    def set_aside_if_damaged(self) -> None:
+        """Check the residual of an earlier run. Its damage would otherwise enter the next update."""
+        digest = read_replaceable_state(self._digest_file).get("digest")
+        if digest is not None and self._file.exists() and hash_file(self._file).digest.hex() != digest:
+            set_aside(self._file, "The next update lacks the part that compression left out of the last one.")
 
     def new_path(self) -> Path:
         """Return a unique path for the next compression error (residual) file, on the same disk as the current one."""
@@ -75,12 +89,16 @@ class CompressionResidualStore:
         `speculative_base` is the model from which that update was trained, if the contract has not yet accepted it as
         the global model.
         """
+        self._digest_file.unlink(missing_ok=True)
         self._backup.unlink(missing_ok=True)
         if speculative_base is not None and self._file.exists():
             self._file.replace(self._backup)
         replace_nonatomic(next_residual, self._file)
         self._speculative_base = speculative_base
+        with suppress(QuotaExceeded):
+            save_command_state(self._digest_file, {"digest": hash_file(self._file).digest.hex()}, flush=False)
 
     def discard(self) -> None:
+        self._digest_file.unlink(missing_ok=True)
         self._file.unlink(missing_ok=True)
         self._backup.unlink(missing_ok=True)

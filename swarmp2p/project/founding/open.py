@@ -32,7 +32,7 @@ from swarmp2p.common.project_dir import (
     format_status_message_with_hints,
     write_file_readable_by_others,
 )
-from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, deploy_swarm
+from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, deploy_swarm, require_printable_name
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest import Manifest
@@ -233,6 +233,7 @@ def _prepare_swarm_manifest(
         [home.key.address, *map(placeholder_founder_address, range(1, len(settings.partners) + 1))],
         settings.rpc,
     )
+    require_printable_name(draft.name)
     require_current_rule(draft.rule)
     stated = read_project_draft(folder, len(draft.founders))
     warn_of_replaced_settings(stated)

@@ -198,7 +198,7 @@ async def test_refuses_a_second_process_another_id_and_a_taken_port(tmp_path: Pa
         await serve_chain(port=0, folder=tmp_path / "a", chain_id=5)
     (tmp_path / "c").mkdir()
     (tmp_path / "c" / "chain.sqlite").write_bytes(b"this is no database, but it is long enough to look like one" * 40)
-    with pytest.raises(ConfigError, match="Cannot open the embedded chain's database"):
+    with pytest.raises(ConfigError, match=r"chain\.sqlite is damaged"):
         await serve_chain(port=0, folder=tmp_path / "c")
 
 

@@ -51,8 +51,6 @@ def test_a_restored_member_obeys_an_order_that_the_command_gives_for_an_app(tmp_
             assert not (home / name).exists()
             removed.rename(home / name)
         (home / "invitation.json").unlink()
-    with pytest.raises(ConfigError, match=r"invitation\.json"):
-        BlockingSwarmPeer.join(**member(lost)).start()
     with create(**member(north)) as founder:
         assert "stop" in [order.action for order in founder.orders()]
 

@@ -27,6 +27,7 @@ from swarmp2p.common.retries import add_jitter
 from swarmp2p.control.devchain.embedded.endpoint import ChainEndpoint, is_allowed_http_host_header
 from swarmp2p.control.devchain.embedded.evm import DEFAULT_CHAIN_ID as DEFAULT_CHAIN_ID
 from swarmp2p.control.devchain.embedded.evm import EmbeddedChain
+from swarmp2p.control.devchain.embedded.integrity import require_intact_chain
 from swarmp2p.control.devchain.embedded.rpc_encoding import PARSE_ERROR, RpcError
 from swarmp2p.control.devchain.embedded.rpc_methods import MAX_READ_DELAY, RpcDispatcher
 from swarmp2p.core.errors import PortInUse, SwarmError
@@ -108,6 +109,7 @@ async def serve_chain(
     require_trio("serve_chain", "SwarmPeer.create")
     listeners = await _open_tcp_listeners(host, port)
     try:
+        await trio.to_thread.run_sync(require_intact_chain, Path(folder))
         chain = await trio.to_thread.run_sync(lambda: EmbeddedChain(Path(folder), chain_id, clock))
     except BaseException:
         for listener in listeners:
