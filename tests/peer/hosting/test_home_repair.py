@@ -7,6 +7,7 @@ import pytest
 
 from interop.support.cli_runner import wait_until
 from swarmp2p import BlockingSwarmPeer, ConfigError, SwarmError, load_weights
+from swarmp2p.peer.hosting import creating
 from swarmp2p.peer.hosting.home_repair import repair_home
 from tests.cli.in_process import swarmp2p
 from tests.peer.damage import Climber, flip_bit, truncate, zero_block
@@ -100,3 +101,18 @@ def test_the_manuals_remedies_for_a_damaged_chain_keep_the_training(tmp_path, ha
         chain.rename(tmp_path / "damaged chain")
         (tmp_path / "founder/tickets/south.json").unlink()
         train_to(2.5, rounds=1, experiment="second", start_from="default")
+
+
+def test_a_stored_swarm_with_an_unprintable_name_resumes_and_is_shown_escaped(tmp_path, chain_url, capsys):
+    terms = {"name": "a\nforged\u202e", "members": 1, "rounds": 1, "metric": "loss", "rpc": chain_url}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(creating, "require_printable_name", lambda name: None)
+        with BlockingSwarmPeer.create(**terms, **options(tmp_path)) as peer:
+            peer.run()
+    with BlockingSwarmPeer.create(**terms, **options(tmp_path)) as peer:
+        assert peer.run().rounds == 1
+    assert swarmp2p(tmp_path, "status", "--home", tmp_path) == 0
+    assert "a\\nforged\\u202e: round 1" in capsys.readouterr().out
+    assert swarmp2p(tmp_path, "report", "--home", tmp_path, "--out", "out") == 0
+    (page,) = (tmp_path / "out").glob("*.html")
+    assert "\u202e" not in page.read_text()
