@@ -294,6 +294,7 @@ def _read_end_of_record(history):
     view = pickle.loads(record_path(history._home, history._manifest).read_bytes()).view
     history._recorded = Merge(view.head_round, 0, view.head) if view.head_round else history._recorded
     history._recorded_head = view.head
+    history._is_whole = True
 
 
 @asynccontextmanager
