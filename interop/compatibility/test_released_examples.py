@@ -1,4 +1,4 @@
-"""The examples and the project templates of 0.2.0, and later releases' PyTorch examples, run unchanged."""
+"""The examples and the project templates of 0.6.0 run with the current package."""
 
 import shutil
 from contextlib import ExitStack
@@ -11,10 +11,7 @@ from tools.revisions import ROOT, checkout
 
 pytestmark = pytest.mark.long
 
-RELEASE = "f080f565"
-LATER_RELEASES = {"0.5.0": "6ea9773b"}
-"""Its PyTorch examples are byte for byte those of 0.4.0."""
-with_later_releases = pytest.mark.parametrize("examples_checkout", ["0.2.0", *LATER_RELEASES], indirect=True)
+RELEASE = "116b3d5b"
 ROUNDS = 2
 TABLE = "swarmp2p/project/templates/made_up.csv"
 SHORT_COMPARISON = f"""
@@ -33,9 +30,9 @@ def released_code():
 
 
 @pytest.fixture(scope="module")
-def examples_checkout(request):
+def examples_checkout():
     """A release's checkout, with the current package in place of its own."""
-    with checkout(LATER_RELEASES.get(getattr(request, "param", None), RELEASE)) as tree:
+    with checkout(RELEASE) as tree:
         shutil.rmtree(tree / "swarmp2p")
         (tree / "swarmp2p").symlink_to(ROOT / "swarmp2p")
         yield tree
@@ -67,7 +64,6 @@ def test_examples_pass_the_releases_own_tests(terminal, tests):
     terminal("python", "-m", "pytest", "-W", "default::DeprecationWarning", *tests.split())
 
 
-@with_later_releases
 @pytest.mark.parametrize(
     "tests",
     [
@@ -92,7 +88,6 @@ def test_example_runs(terminal, command):
     assert "Traceback" not in terminal("python", "-m", *f"examples.{command}".split())
 
 
-@with_later_releases
 @pytest.mark.parametrize("name", ["chat", "lora", "notes", "pictures"])
 def test_transformers_example_runs(terminal, name):
     assert "Traceback" not in terminal("python", "-c", SHORT_COMPARISON, name)
@@ -169,7 +164,6 @@ def test_segmentation_example_trains_with_the_monai_template(project, terminal, 
     project.south("python", "program/predict.py", scans / "south/new.nii.gz", "lesions.nii.gz")
 
 
-@with_later_releases
 @pytest.mark.needs("sandbox")
 def test_pretrained_example_trains(project, terminal, tmp_path):
     terminal("python", "-m", "examples.pretrained", images := tmp_path / "images")

@@ -50,7 +50,12 @@ def _parse(text: str) -> list[Token]:
 
 def blocks_of(page: Path) -> Iterator[Block]:
     """All blocks of a Markdown file, in their order."""
-    for token in _parse(page.read_text(encoding="utf-8")):
+    return blocks_in(page.read_text(encoding="utf-8"), str(page.relative_to(ROOT)))
+
+
+def blocks_in(text: str, name: str) -> Iterator[Block]:
+    """All blocks of a page's text, in their order."""
+    for token in _parse(text):
         if token.type not in ("fence", "code_block"):
             continue
         language, *words = token.info.split() or [""]
@@ -58,5 +63,4 @@ def blocks_of(page: Path) -> Iterator[Block]:
         marks = frozenset(word for word in words if word.partition("=")[0] not in ("file", "in"))
         folders = tuple(settings.get("in", "").split(","))
         line = token.map[0] + 1 if token.map else 0
-        name = str(page.relative_to(ROOT))
         yield Block(name, line, language, marks, settings.get("file"), folders, token.content)
