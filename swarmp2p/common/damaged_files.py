@@ -11,7 +11,8 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
-from swarmp2p.core.errors import ConfigError
+from swarmp2p.common.files import copy_and_fsync
+from swarmp2p.core.errors import ConfigError, QuotaExceeded
 
 _log = logging.getLogger(__name__)
 
@@ -39,6 +40,29 @@ def set_aside(path: Path, consequence: str) -> None:
     with suppress(OSError):
         os.replace(path, damaged_copy_of(path))
         _log.warning("%s is damaged, and was set aside. %s If this recurs, check the disk.", path, consequence)
+
+
+def spare_copy_of(path: Path) -> Path:
+    return path.with_name(f"{path.name}.spare")
+
+
+def keep_spare_copy(path: Path) -> None:
+    """Copy a file that no other member has, if it exists and there is room."""
+    if not spare_copy_of(path).exists():
+        with suppress(OSError, QuotaExceeded):
+            copy_and_fsync(path, spare_copy_of(path))
+
+
+def verify_or_restore(path: Path, is_intact: Callable[[Path], bool]) -> bool:
+    """Return whether a file is intact, if necessary after replacing it with its spare copy."""
+    if is_intact(path):
+        return True
+    with suppress(OSError):
+        if is_intact(spare_copy_of(path)):
+            os.replace(spare_copy_of(path), path)
+            _log.warning("%s was damaged, and has been restored from its copy. If this recurs, check the disk.", path)
+            return True
+    return False
 
 
 def set_database_aside(path: Path, consequence: str) -> None:

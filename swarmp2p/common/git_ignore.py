@@ -23,7 +23,7 @@ _SECRET_NAMES = (
 """The entries of a home or a ticket directory that hold secrets, as patterns for Git."""
 _OTHER_NAMES = (
     "lock", "*.lock", "*.tmp", "*.sqlite", "*.sqlite-*", "status.*", "events.jsonl", "job.txt", "purpose*",
-    "swarm.toml", "swarm.names.toml", "first_model.safetensors", "residual*",
+    "swarm.toml", "swarm.names.toml", "first_model.safetensors", "residual*", "trained-*",
     "accepted.json", "device.json", "invitation.json", "manifest.json", "metrics.json", "node.json", "orders.json",
     "privacy_share.json", "reviews.json", "seats.json", "study_run.json", "table_codes.json", "codec_advice.json",
     "bytecode", "content", "evidence", "models", "output", "packages", "papers", "pretrained", "programs", "record",

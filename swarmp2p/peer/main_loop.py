@@ -340,6 +340,7 @@ class PeerMainLoop:
 
     async def _finish(self, action: act.Finish) -> None:
         await self._retention.flush()
+        await self._ctx.run_in_thread(self.line.state.keep_spare_copies)
         if self._ctx.tls is not None:  # A hub may still hold the message that lets the others finish too.
             await self._ctx.tls.host.flush_gossip()
         self._ctx.has_served_final_model = True

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import trio
 
+from swarmp2p.common.damaged_files import spare_copy_of, verify_or_restore
 from swarmp2p.common.files import link_or_copy
 from swarmp2p.core.errors import QuotaExceeded
 from swarmp2p.core.types import Digest
@@ -28,7 +29,7 @@ _log = logging.getLogger(__name__)
 
 def _is_intact(path: Path) -> bool:
     try:
-        return path.stem.endswith(hash_file(path).digest.hex())
+        return f"-{hash_file(path).digest.hex()}." in path.name
     except OSError:
         return False
 
@@ -81,7 +82,7 @@ class CarryOver:
         self._remove(self._kept - for_head - from_head)  # If `model` is not final yet, the head may be loaded again.
         path = min(for_head if model == head else from_head, default=None)
         if path is not None and path in self._unverified:
-            if not await self._ctx.run_in_thread(partial(_is_intact, path)):
+            if not await self._ctx.run_in_thread(partial(verify_or_restore, path, _is_intact)):
                 _log.warning("%s is damaged, so the next round starts from the merged model alone", path)
                 self._remove({path})
                 return None
@@ -93,12 +94,17 @@ class CarryOver:
         (parent,) = await ctx.models.ancestors(ctx.view.head_round, 1, ctx.experiment.models_before_genesis)
         return b"" if parent == ctx.view.head else parent  # An untrained model counts as its own parent.
 
+    @property
+    def files(self) -> list[Path]:
+        return [*self._kept]
+
     def discard(self) -> None:
         self._remove({*self._kept})
 
     def _remove(self, paths: set[Path]) -> None:
         self._kept -= paths
         for path in paths:
+            spare_copy_of(path).unlink(missing_ok=True)
             path.unlink(missing_ok=True)
 
     async def add_server_momentum(self, base: Digest) -> None:

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
+from swarmp2p.common.damaged_files import keep_spare_copy
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.chain_view import View
@@ -81,6 +82,11 @@ class LineState:
         self.best_score = BestScore(ctx.manifest.metric)
         self.monitor = ScoreMonitor(ctx.manifest.metric)
         self.guard = UpdateGuard()
+
+    def keep_spare_copies(self) -> None:
+        """Copy the files that only this member has, because they may rest for months before more rounds. This blocks."""
+        for path in (self.residual.path, *self.carried.files):
+            keep_spare_copy(path)
 
 
 class ModelLine:

@@ -5,7 +5,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
-from swarmp2p.common.damaged_files import set_aside
+from swarmp2p.common.damaged_files import set_aside, spare_copy_of, verify_or_restore
 from swarmp2p.common.files import replace_nonatomic
 from swarmp2p.common.project_dir import read_replaceable_state, save_command_state
 from swarmp2p.core.errors import QuotaExceeded
@@ -35,7 +35,9 @@ class CompressionResidualStore:
     def set_aside_if_damaged(self) -> None:
         """Check the residual of an earlier run. Its damage would otherwise enter the next update."""
         digest = read_replaceable_state(self._digest_file).get("digest")
-        if digest is not None and self._file.exists() and hash_file(self._file).digest.hex() != digest:
+        if digest is None or not self._file.exists():
+            return
+        if not verify_or_restore(self._file, lambda path: hash_file(path).digest.hex() == digest):
             set_aside(self._file, "The next update lacks the part that compression left out of the last one.")
 
     def new_path(self) -> Path:
@@ -90,6 +92,7 @@ class CompressionResidualStore:
         the global model.
         """
         self._digest_file.unlink(missing_ok=True)
+        spare_copy_of(self._file).unlink(missing_ok=True)
         self._backup.unlink(missing_ok=True)
         if speculative_base is not None and self._file.exists():
             self._file.replace(self._backup)
@@ -100,5 +103,6 @@ class CompressionResidualStore:
 
     def discard(self) -> None:
         self._digest_file.unlink(missing_ok=True)
+        spare_copy_of(self._file).unlink(missing_ok=True)
         self._file.unlink(missing_ok=True)
         self._backup.unlink(missing_ok=True)

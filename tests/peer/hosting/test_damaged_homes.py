@@ -6,7 +6,6 @@ The kinds are those of two real homes. A new kind must therefore heal, or be add
 import os
 from contextlib import closing
 from fnmatch import fnmatchcase
-from pathlib import Path
 
 import pytest
 
@@ -22,9 +21,7 @@ IRREPLACEABLE = {
     "member": ("key", "roster.json", "personal/*", "device.json"),
 }
 """The only files that may stop a member."""
-TRAINING_STATE = ("residual.safetensors", "trained-from-*")
-"""The files that only refine the next update, and that nobody can rebuild. The run equals one in which they were deleted."""
-STAND_INS = ("role.json", "*.leaves", "models/swarm.json")
+STAND_INS = ("role.json", "*.leaves", "models/swarm.json", "*.spare", "residual.json")
 """The files with which others are checked or rebuilt, and which therefore get a run of their own."""
 
 
@@ -70,12 +67,12 @@ def check(homes, name, kinds, damage, expected):
 
 
 def list_healing_kinds(homes, name):
-    return [kind for kind in homes.list_files(name) if not matches(kind, (*IRREPLACEABLE[name], *TRAINING_STATE))]
+    return [kind for kind in homes.list_files(name) if not matches(kind, IRREPLACEABLE[name])]
 
 
 def check_all_healing_kinds_at_once(homes, name, damage, undamaged):
     kinds = [kind for kind in list_healing_kinds(homes, name) if not matches(kind, STAND_INS)]
-    assert {"invitation.json", "journal.sqlite", "content/objects/*", "line.json"} <= {*kinds}
+    assert {"invitation.json", "journal.sqlite", "content/objects/*", "line.json", "residual.safetensors"} <= {*kinds}
     check(homes, name, kinds, damage, undamaged)
 
 
@@ -93,6 +90,18 @@ def check_all_healing_kinds_at_once(homes, name, damage, undamaged):
 )
 def test_all_files_that_can_be_rebuilt_heal_together(homes, undamaged, name, damage):
     check_all_healing_kinds_at_once(homes, name, damage, undamaged)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("forked_chains")
+@pytest.mark.parametrize("damage", [truncate, zero_block, flip_block])
+@pytest.mark.parametrize("name", NAMES)
+def test_the_state_of_the_training_is_restored_from_its_copies(homes, undamaged, name, damage):
+    kinds = [
+        kind for kind in homes.list_files(name) if matches(kind, ["residual.safetensors", "trained-*.safetensors"])
+    ]
+    assert len(kinds) == 2
+    assert check(homes, name, kinds, damage, undamaged) == []
 
 
 def test_a_founders_irreplaceable_files_are_named_with_a_remedy(homes, undamaged):
@@ -121,6 +130,5 @@ PARTS = 4
 @pytest.mark.parametrize("damage", [truncate, zero_block, flip_block])
 @pytest.mark.parametrize("name", NAMES)
 def test_each_kind_of_file(homes, undamaged, name, damage, part):
-    for kind, paths in [*homes.list_files(name).items()][part::PARTS]:
-        expected = homes.finish(paths, Path.unlink)[0] if matches(kind, TRAINING_STATE) else undamaged
-        check(homes, name, [kind], damage, expected)
+    for kind in [*homes.list_files(name)][part::PARTS]:
+        check(homes, name, [kind], damage, undamaged)
