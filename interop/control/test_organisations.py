@@ -86,6 +86,7 @@ class Scenario:
     rpc: RpcClient
     contract: SwarmContract
     treasury: TreasuryContractClient
+    purse: Key
 
     async def state(self, condition: Callable[[View], bool]) -> View:
         """Wait for a state of the contract."""
@@ -152,7 +153,7 @@ async def founded(folder: Path) -> AsyncIterator[Scenario]:
         await all_of(*(partial(money.transfer, account, share) for account, share in shares.items()))
         contract = SwarmContract(rpc, manifest.contract, Key.generate().secret)
         await command("fund", first.manifest, str(POOL), "--home", first.home)
-        yield Scenario(net, folder, made, rpc, contract, treasury)
+        yield Scenario(net, folder, made, rpc, contract, treasury, purse)
         for organisation in made:
             await trio.to_thread.run_sync(organisation.stop)
 

@@ -86,6 +86,25 @@ class SizeLimitedResponseBody:
         return b"".join(self._parts)
 
 
+class _NonGeneratorRequestBodyStream(httpx.AsyncByteStream):
+    """A request body that, unlike httpx's own, is not a generator, because trio warns about generators of canceled
+    requests.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._unread = True
+
+    def __aiter__(self) -> "_NonGeneratorRequestBodyStream":
+        return self
+
+    async def __anext__(self) -> bytes:
+        if not self._unread:
+            raise StopAsyncIteration
+        self._unread = False
+        return self._data
+
+
 async def send_request(transport: httpx.AsyncBaseTransport, request: httpx.Request, max_bytes: int) -> Response:
     """Send a request and read the whole response.
 
@@ -103,6 +122,7 @@ async def send_request(transport: httpx.AsyncBaseTransport, request: httpx.Reque
         httpx.HTTPError: The request failed for another reason.
     """
     upload = int(request.headers.get("content-length", 0)) / MIN_RESPONSE_BYTES_PER_SECOND
+    request.stream = _NonGeneratorRequestBodyStream(request.content)
     failure: httpx.HTTPError | None = None
     with trio.move_on_after(GRACE_PERIOD_TIMEOUT_MULTIPLIER * request.extensions["timeout"]["read"] + upload) as scope:
         response = await transport.handle_async_request(request)

@@ -6,7 +6,6 @@ Releases up to 0.6.0 guessed a table's encoding, and release 0.2.0 also guessed 
 """
 
 import logging
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -28,8 +27,9 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.common.study_run import find_study_site
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.tabular.data_dictionary import read_site_settings
 from swarmp2p.ml.tabular.decisions import store_decision, store_encoding
-from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME, read_site_file
+from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
 from swarmp2p.sandbox.table_codes import inspect_tables
 
 _log = logging.getLogger(__name__)
@@ -86,7 +86,7 @@ def _has_dictionary(folder: Path) -> bool:
 
 
 def _store_encodings(folder: ProjectDir) -> bool:
-    """Return whether the folder's tables were there. An `own.toml` gets an encoding only if it suits all of them."""
+    """Return whether the folder's tables were there."""
     tables = [path for path in folder.own_data if path.is_file()]
     try:
         require_package_extra_installed("tables", "pandas")
@@ -94,18 +94,15 @@ def _store_encodings(folder: ProjectDir) -> bool:
         return False
     from swarmp2p.ml.tabular.reader import find_site_settings, is_text_table
 
-    tables_by_file = defaultdict(list)
     for path in filter(is_text_table, tables):
-        tables_by_file[find_site_settings(path) or path.with_name(SITE_SETTINGS_FILENAME)].append(path)
-    for file, paths in tables_by_file.items():
-        if file.exists() and read_site_file(file).settings.get("encoding"):
+        file = find_site_settings(path) or path.with_name(SITE_SETTINGS_FILENAME)
+        if file.exists() and read_site_settings(file, None).encoding_of(path):
             continue
-        suitable = (name for name in ("", *_GUESSED_ENCODINGS) if all(_is_table_in(path, name) for path in paths))
-        if encoding := next(suitable, ""):
-            store_encoding(file, encoding)
+        if encoding := next((name for name in ("", *_GUESSED_ENCODINGS) if _is_table_in(path, name)), ""):
+            store_encoding(file, path.name, encoding)
             _log.warning(
                 "Earlier releases guessed that %s has the encoding %s. To keep that reading, it is now stored in %s.",
-                paths[0],
+                path,
                 encoding,
                 file,
             )

@@ -123,25 +123,6 @@ Parsing turns three bytes such as `{},` into about 70 bytes of objects, so the s
 """
 
 
-class _NonGeneratorRequestBodyStream(httpx.AsyncByteStream):
-    """A request body that, unlike httpx's own, is not a generator, because trio warns about generators of canceled
-    requests.
-    """
-
-    def __init__(self, data: bytes) -> None:
-        self._data = data
-        self._unread = True
-
-    def __aiter__(self) -> "_NonGeneratorRequestBodyStream":
-        return self
-
-    async def __anext__(self) -> bytes:
-        if not self._unread:
-            raise StopAsyncIteration
-        self._unread = False
-        return self._data
-
-
 class RpcEndpoint:
     """A JSON-RPC endpoint at one URL.
 
@@ -258,9 +239,7 @@ class RpcEndpoint:
         data = json.dumps(body, separators=(",", ":")).encode()
         headers = {"content-type": "application/json", "accept-encoding": "gzip", **self._auth_headers}
         limits = {"timeout": httpx.Timeout(timeout).as_dict()}
-        http_request = httpx.Request("POST", self._parsed_url, headers=headers, content=data, extensions=limits)
-        http_request.stream = _NonGeneratorRequestBodyStream(data)
-        return http_request
+        return httpx.Request("POST", self._parsed_url, headers=headers, content=data, extensions=limits)
 
     @cached_property
     def _parsed_url(self) -> httpx.URL:

@@ -159,6 +159,11 @@ class SiteSettings:
     """The names in the site's table of the columns that no data dictionary may list."""
     tolerates_codes: bool = False
     """Whether an undecided code such as 999 is read as a number. No key sets it: it is for reads that train nothing."""
+    encodings: Mapping[str, str] = field(default_factory=dict)
+
+    def encoding_of(self, table: Path) -> str:
+        """Return the text encoding that is set for a table, or an empty string."""
+        return self.encodings.get(table.name, self.encoding)
 
     def local_name(self, name: str) -> str:
         """Return the name that a field has in the site's table, or an empty string if the site lacks it."""
@@ -247,6 +252,7 @@ def read_site_settings(path: Path, dictionary: DataDictionary | None) -> SiteSet
         shares_site_statistics=values["share_site_statistics"],
         allows_two_sites=values["allow_two_sites"],
         allows_unstratified_cox=values["allow_unstratified_cox"],
+        encodings=values["encodings"],
         path=path,
         small_group_consents=tuple(map(str, values["send_small_groups"])),
         private_columns=tuple(map(str, values["private_columns"])),

@@ -27,12 +27,12 @@ def store_decision(file: Path, column: str, codes: Sequence[str], *, are_missing
     _edit(file, lambda text: _add_codes(text, column, key, codes), hint)
 
 
-def store_encoding(file: Path, encoding: str) -> None:
-    """Set the tables' `encoding` in a file that has none. Raise `ConfigError` if the file cannot be changed."""
-    line = f"encoding = {toml_string(encoding)}"
+def store_encoding(file: Path, table: str, encoding: str) -> None:
+    """Set the encoding of the table with this name, which has none. Raise `ConfigError` if the file cannot be changed."""
+    line = f"encodings.{toml_string(table)} = {toml_string(encoding)}"
 
     def add(text: str) -> str:
-        tomllib.loads(edited := f"{line}\n{text}")  # A column may have the name of this setting.
+        tomllib.loads(edited := f"{line}\n{text}")  # The file may have that key in another layout.
         return edited
 
     _edit(file, add, f"Save the table as UTF-8, or add {line} at the top of that file, or of a copy of it in data/.")

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from pandas.io.common import get_handle
 
+from swarmp2p.common.toml_output import toml_string
 from swarmp2p.core.errors import ConfigError
 
 READ_CHUNK_CHARACTERS = 1 << 18
@@ -54,7 +55,11 @@ def utf8_chunks(path: Path, encoding: str) -> Generator[bytes, None, None]:
                 yield data if following else data.removesuffix(b"\x1a")
                 text = following
     except UnicodeError:
-        raise ConfigError(f"{path} is not in the text encoding {encoding or 'UTF-8'}.", ENCODING_HINT) from None
+        if not encoding:
+            raise ConfigError(f"{path} is not in the text encoding UTF-8.", ENCODING_HINT) from None
+        raise ConfigError(
+            f"{path} is not in the text encoding {encoding}, which own.toml sets.", _explain_own_encoding(path)
+        ) from None
     except _DAMAGED_FILE_ERRORS as error:
         raise ConfigError(
             f"The table file {path} {problem}: {error}.",
@@ -70,6 +75,9 @@ def _require_encoding_is_needed(path: Path, text: str, encoding: str) -> None:
         return
     if not as_utf8.isascii():
         raise ConfigError(
-            f'{path} is in the text encoding UTF-8, but own.toml has encoding = "{encoding}".',
-            "Remove that line, and save any other table that it applies to as UTF-8 too.",
+            f"{path} is in the text encoding UTF-8, but own.toml sets {encoding}.", _explain_own_encoding(path)
         )
+
+
+def _explain_own_encoding(path: Path) -> str:
+    return f'For a table in UTF-8, set encodings.{toml_string(path.name)} = "utf-8" there, or remove the setting.'

@@ -76,7 +76,7 @@ class CsvFile:
 
     def _read_head(self) -> bytes:
         head = b""
-        with closing(utf8_chunks(self._path, self._settings.encoding)) as chunks:
+        with closing(utf8_chunks(self._path, self._settings.encoding_of(self._path))) as chunks:
             for chunk in chunks:
                 head += chunk
                 self._require_text(head, 0)
@@ -128,7 +128,7 @@ class CsvFile:
         """Yield blocks of complete rows, each with the number of rows before it and whether it is the last one."""
         parts: list[bytes] = []
         rows_before, needed = 0, size
-        for chunk in utf8_chunks(self._path, self._settings.encoding):
+        for chunk in utf8_chunks(self._path, self._settings.encoding_of(self._path)):
             # The newest chunk is held back, so that the last block contains the table's last rows.
             if sum(map(len, parts[:-1])) >= needed:
                 data = b"".join(parts[:-1])

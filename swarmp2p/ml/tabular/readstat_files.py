@@ -31,7 +31,7 @@ class ReadStatFile(TypedFile):
     """A `TableSource` for an SPSS, Stata or SAS file. Values that the file declares as missing are read as empty."""
 
     def _read(self, **options: Any) -> Any:
-        encoding = self._settings.encoding or None
+        encoding = self._settings.encoding_of(self._path) or None
         return _READERS[self._format](str(self._path), output_format="dict", encoding=encoding, **options)
 
     def _read_header(self) -> Row:

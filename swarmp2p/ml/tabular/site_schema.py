@@ -30,6 +30,7 @@ TABLE_KEYS = {
     **_CELL_KEYS,
     "sheet": Key(""),
     "encoding": Key(""),
+    "encodings": Key({}),
     "separator": Key("", CSV_SEPARATORS),
     "quoting": Key("", ("standard", "none")),
     "summary_rows": Key("", ("skip", "read"), alias="summaryRows"),
@@ -71,14 +72,15 @@ def read_site_file(path: Path) -> SiteFile:
     columns = {}
     # A column may have the name of a setting, so columns are recognized by being TOML tables.
     for name, value in content.items():
-        if isinstance(value, dict) and name not in ("sandbox_limits", FILE_KEYS["sandbox_limits"].alias):
+        if isinstance(value, dict) and name not in ("encodings", "sandbox_limits", FILE_KEYS["sandbox_limits"].alias):
             if name.lower().startswith("sandbox"):
                 raise ConfigError(f"{path} has the unknown key {name!r}.", suggest_key(name, ["sandbox_limits"]))
             columns[name] = validate_table(value, f"{path}, {name}", COLUMN_KEYS)
     settings = validate_table({name: content[name] for name in content if name not in columns}, str(path), FILE_KEYS)
-    try:
-        "".encode(settings.get("encoding") or "utf-8")
-    except (LookupError, ValueError):
-        hint = 'Set `encoding` to the name of a text encoding, such as "cp1250".'
-        raise ConfigError(f"{path}: unknown encoding {settings['encoding']!r}.", hint) from None
+    for encoding in (settings.get("encoding") or "utf-8", *settings.get("encodings", {}).values()):
+        try:
+            "".encode(encoding)
+        except (LookupError, TypeError, ValueError):
+            hint = 'Set `encoding` to the name of a text encoding, such as "cp1250".'
+            raise ConfigError(f"{path}: unknown encoding {encoding!r}.", hint) from None
     return SiteFile(settings, columns)

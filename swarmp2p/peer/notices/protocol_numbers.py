@@ -56,4 +56,4 @@ class ProtocolMonitor:
             return ""
         if load_compiled_contract().functions["submitUpdate"].selector.hex() not in transaction.lower():
             return ""
-        return f"this member must upgrade swarmp2p to {VERSION} (protocol {PROTOCOL}) before it sends another update"
+        return f"this member must upgrade swarmp2p to a release with protocol {PROTOCOL} before it sends another update"

@@ -140,8 +140,9 @@ def test_a_code_page_has_to_be_named_and_then_refuses_utf8(tmp_path, town, encod
     assert read(tmp_path, None, TOWN, f'encoding = "{encoding}"').town[0] == town
     assert read(tmp_path, "age;town\n50;Rome\n", TOWN).town[0] == "Rome"
     for saved_again in ("utf-8", "utf-8-sig"):
-        with pytest.raises(ConfigError, match=f"text encoding (UTF-8, but own.toml has|{encoding})"):
+        with pytest.raises(ConfigError, match=f'text encoding .*{encoding}.* set encodings."t.csv" = "utf-8"'):
             read(tmp_path, text.encode(saved_again), TOWN)
+    assert read(tmp_path, None, TOWN, f'encoding = "{encoding}"\nencodings."t.csv" = "utf-8"').town[0] == town
 
 
 @pytest.mark.usefixtures("_blocks")

@@ -122,7 +122,7 @@ def read_town(folder, name="t"):
 def test_a_used_project_keeps_the_encoding_that_was_guessed(tmp_path, encoding):
     folder = create_used_project(tmp_path, t=encoding)
     assert read_town(folder) == "Köln"
-    expected = None if encoding.startswith("utf-8") else f'encoding = "{encoding}"\n'
+    expected = None if encoding.startswith("utf-8") else f'encodings."t.csv" = "{encoding}"\n'
     own = folder / "data/own.toml"
     assert (own.read_text() if own.exists() else None) == expected
 
@@ -138,8 +138,8 @@ def test_no_encoding_is_guessed_for_a_new_project_or_a_later_table(tmp_path):
             read_town(folder)
 
 
-def test_a_guessed_encoding_is_not_stored_for_a_table_that_it_would_garble(tmp_path):
-    folder = create_used_project(tmp_path, t="cp1252", other="utf-8")
-    assert read_town(folder, "other") == "Köln"
-    with pytest.raises(ConfigError, match="not in the text encoding UTF-8"):
-        read_town(folder)
+def test_a_guessed_encoding_applies_only_to_its_table(tmp_path):
+    folder = create_used_project(tmp_path, t="cp1252", wide="utf-16", other="utf-8")
+    assert [read_town(folder, name) for name in ("t", "wide", "other")] == ["Köln"] * 3
+    (folder / "data/new.csv").write_text("town\nKöln\n", encoding="utf-8-sig")
+    assert read_town(folder, "new") == "Köln"
