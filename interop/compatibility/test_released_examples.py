@@ -139,8 +139,9 @@ def test_template_trains_and_predicts(project, framework):
 
 
 @pytest.mark.needs("sandbox")
-@pytest.mark.parametrize("framework", ["numpy", "sklearn", "torch"])
+@pytest.mark.parametrize("framework", ["numpy", "torch"])
 def test_table_template_trains_and_predicts(project, framework, released_code):
+    """The table model needs more rounds. test_released_objects.py and test_released_tables.py fit it."""
     table = released_code / TABLE
     project.create("--for", framework, "--data", table, "--label", "sick")
     project.train("--data", table)

@@ -117,7 +117,7 @@ def export_command(
     with suppress(ConfigError, OSError):  # The model is already written, and the names are only for display.
         names |= read_names(names_file(manifest))
     contributions: tuple[Contribution, ...] = ()
-    if terms is not None:
+    if terms is not None and not (model.tally and model.tally.is_wholly_uncounted):
         roles = KnownRoles.read(home, terms.contract)
         contributions = roles.list_contributions(model.summary, model.tally, terms, names, read_invitees(home, terms))
     model_warnings = [*model_warnings, *filter(None, [model.warning if kind == default else ""])]

@@ -200,6 +200,6 @@ def _refuse_node_options() -> None:
         if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
             option = f"--{name.replace('_', '-')}"
             raise ConfigError(
-                f"{option} cannot be applied, because the fleet's node is already running.",
-                f"Omit {option}, or stop the node first.",
+                f"{option} cannot be applied, because the founder's node is already running, or is an app's.",
+                f"Omit {option}, or stop a fleet's node first.",
             )

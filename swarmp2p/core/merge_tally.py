@@ -96,6 +96,11 @@ class MergeTally:
             tally._forget_merges(last_kept)
         return tally
 
+    @property
+    def is_wholly_uncounted(self) -> bool:
+        """Whether the model has merges, but the counts cover none of them."""
+        return self.uncounted_merges > 0 and not self.merges
+
     def _forget_merges(self, head_round: int) -> None:
         """Leave all merges uncounted, because those after `head_round` cannot be subtracted."""
         self.head_round = head_round

@@ -224,6 +224,13 @@ def _member_rows(state: DashboardState) -> list[JsonObject]:
     # Any member's share would reveal the total weight, and with it a redacted one.
     shows_shares = all(weight >= MIN_CLASS_SIZE_TO_DISCLOSE for weight in weights.values())
 
+    is_best_counted = not state.count_merges(state.summarize().best).is_wholly_uncounted
+
+    def count_in_best(owner: Address) -> int | str:
+        if not is_best_counted:
+            return "unknown"
+        return in_best[owner].merges if owner in in_best else 0
+
     def show(owner: Address, share: float | None) -> str:
         return format_share(share) if shows_shares and contributions[owner].has_shares and share is not None else ""
 
@@ -243,7 +250,7 @@ def _member_rows(state: DashboardState) -> list[JsonObject]:
             if weights[owner] < MIN_CLASS_SIZE_TO_DISCLOSE
             else weights[owner],
             "merged updates": contributions[owner].merges,
-            "updates in the best model": in_best[owner].merges if owner in in_best else 0,
+            "updates in the best model": count_in_best(owner),
             "joined in round": max(1, joined[owner]) if owner in joined else "",
             "possible merges": contributions[owner].possible_merges,
             "share of the merges": show(owner, contributions[owner].merge_share),

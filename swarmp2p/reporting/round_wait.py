@@ -3,7 +3,7 @@
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,10 @@ from swarmp2p.core.types import Address, Phase
 from swarmp2p.core.wait_reasons import WaitReason
 from swarmp2p.peer.files.masking_partners import read_masking_partners
 from swarmp2p.peer.status.wait_report import WaitReport, report_wait
+
+_UNKNOWN_CAUSE_HINT = (
+    "Members that are ready hold back their updates until the others are, so only a running peer can tell who is late."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,12 +72,14 @@ class RoundWait:
         if report is None and (wait := find_wait(view, store, config, terms.settings, time.time(), keccak256)):
             revoked = _read_revoked_names(home, config) if missing else []
             report = report_wait(wait, view, config, name_of=name_of, tickets=tickets, revoked=revoked)
+            if wait.reason is WaitReason.UPDATES and len(wait.members) > 1 and not (peer_status or {}).get("running"):
+                report = replace(report, hint=report.hint or _UNKNOWN_CAUSE_HINT)
         required = sorted(owners_needed_for_masking(view, store, config))
         return cls(report, missing, tickets, tuple(map(name_of, required)), (view.round, view.phase))
 
 
 def _read_report(status: Mapping[str, Any], view: View) -> WaitReport | None:
-    """Return a running peer's wait, unless it refers to another phase than `view`. Release 0.5.0 reports none."""
+    """Return a running peer's wait, unless it refers to another phase than `view`."""
     is_current = status.get("running") and (status.get("round"), status.get("phase")) == (
         view.round,
         view.phase.name.lower(),

@@ -398,7 +398,7 @@ def _local_peer_json(state: DashboardState) -> JsonObject | None:
     balance = None if state.balance is None else str(state.balance)
     # Remove duplicates, because several actions may have the same description.
     doing = [*dict.fromkeys(ACTION_DESCRIPTIONS.get(action, action) for action in local_status["doing"])]
-    # Earlier releases do not report these fields.
+    # A stored status may lack these fields.
     optional_fields = {"metrics": local_status.get("metrics", {}), "privacy": local_status.get("privacy")}
     optional_fields |= {"relayed": local_status.get("relayed", 0), "unreached": local_status.get("unreached", [])}
     optional_fields |= {

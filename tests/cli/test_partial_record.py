@@ -1,6 +1,8 @@
 """Records that begin at a checkpoint: those of a member with a storage limit, and of one that joins an old swarm."""
 
+import csv
 import json
+import shutil
 import tarfile
 from dataclasses import replace
 from pathlib import Path
@@ -151,6 +153,16 @@ def test_commands_show_the_latest_rounds_and_say_what_the_record_lacks(site):
     assert coverage in page
     assert "each member's invitation" not in page
     assert "was not trained on" not in page
+
+
+def test_contributions_before_the_checkpoint_are_unknown_and_not_zero(site):
+    drop_until_merge(site, LAST_ROUND)  # The best model is that of round 11.
+    go_offline(site.folder)
+    assert site.run("report")[0] == 0
+    with (site.folder / "report/members.csv").open(encoding="utf-8-sig") as file:
+        assert [row["updates in the best model"] for row in csv.DictReader(file)] == ["unknown"]
+    shutil.copytree(site.swarm.home("bob") / "models", site.folder / "me/models")
+    assert run_json(site, "export")["contributions"] == []
 
 
 def test_commands_give_the_same_if_old_rounds_are_not_in_memory(site, monkeypatch):

@@ -125,7 +125,7 @@ async def test_bad_sync_response_affects_only_that_sync(tmp_path: Path, monkeypa
         manifest=SimpleNamespace(chain_id=1, contract=bytes(20)), host=SimpleNamespace(open_stream=open_stream),
         view=view, domain=domain, store=SimpleNamespace(round=current, me=bytes(20)),
         notify_change=lambda: woken.append(None), name_of=bytes.hex,
-        site=SimpleNamespace(home=SimpleNamespace(path=tmp_path, journal=CrashRecoveryJournal(":memory:"))),
+        site=SimpleNamespace(home=SimpleNamespace(path=tmp_path, journal=CrashRecoveryJournal(Path(":memory:")))),
         emit=lambda *_, **__: None,
     )  # fmt: skip
     claims = [replace(CLAIM, inputs=view.inputs, slice=slice_) for slice_ in (0, 5)]

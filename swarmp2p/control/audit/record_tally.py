@@ -153,7 +153,7 @@ class RecordTally:
             fields = file["checkpoint"]
             if file["checksum"] == _checksum(fields):
                 tally = decode_tally(fields["tally"])
-                if tally.merges and not tally.merge_runs:  # Release 0.5.0 did not store which rounds had merged.
+                if tally.merges and not tally.merge_runs:  # A stored tally may not say which rounds merged.
                     if tally.discarded or tally.head_round != tally.merges:
                         return _Progress()
                     tally.merge_runs = [(1, tally.merges + 1, 1)]

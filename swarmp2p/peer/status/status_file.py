@@ -111,7 +111,7 @@ def wait_for_fresh_status(home: Path, contract: Address) -> dict[str, Any] | Non
 
 def read_connection_paths(status: Mapping[str, Any]) -> dict[str, str]:
     """Return "direct" or "relayed" for the address of each member to which a running peer is connected."""
-    if not status.get("running") or "relayed_members" not in status:  # Release 0.3.0 does not report it.
+    if not status.get("running") or "relayed_members" not in status:
         return {}
     known = [member for member in status["connected"] if member not in status.get("unknown_paths", ())]
     return {member: "relayed" if member in status["relayed_members"] else "direct" for member in known}

@@ -1,6 +1,7 @@
 """Updates are fetched while others still train, as soon as there is room for them."""
 
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
@@ -67,7 +68,7 @@ class Peer:
             run_in_thread=trio.to_thread.run_sync,
             manifest=SimpleNamespace(apply="replace/1"),
             is_mask_setup_round=False,
-            site=SimpleNamespace(home=SimpleNamespace(journal=CrashRecoveryJournal(":memory:")), trains=False),
+            site=SimpleNamespace(home=SimpleNamespace(journal=CrashRecoveryJournal(Path(":memory:"))), trains=False),
             record_outcome=lambda outcome, *facts: outcome(*facts),
             record=RecordProgress(),
             is_sparse_swarm=False,

@@ -101,7 +101,7 @@ Between two rounds of pruning, up to `PRUNE_INTERVAL_BLOCKS` older states can be
 PRUNE_INTERVAL_BLOCKS = 128
 """The number of blocks between two rounds of pruning old states."""
 MAX_STATES_PER_PRUNE = 4096
-"""The maximum number of old states pruned at a time. Chains started by earlier releases still have all their states."""
+"""The maximum number of old states pruned at a time. A stored chain may still have all its states."""
 MAX_KEPT_TRIE_NODES_PER_PRUNED_STATE = 64
 """The number of retained trie nodes per old state at which pruning runs, so that larger states are traversed less often."""
 
@@ -242,7 +242,7 @@ class BlockHistory:
         self._store = store
         self._chain = chain
         meta = store.meta()
-        # Blocks that an earlier release wrote are in py-evm's format and stay that way.
+        # Stored blocks in py-evm's own format stay that way.
         first = meta.get(_FIRST_COMPRESSED_BLOCK_DB_KEY, int(self.head.block_number + 1).to_bytes(8, "big"))
         self._first_packed = int.from_bytes(first, "big")
         self._next_to_pack = int.from_bytes(meta.get(_NEXT_BLOCK_TO_COMPRESS_DB_KEY, first), "big")

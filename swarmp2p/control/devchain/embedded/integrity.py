@@ -52,5 +52,7 @@ def _damaged_chain_error(folder: Path, reason: str) -> DamagedFile:
         folder / CHAIN_DATABASE_FILE,
         reason,
         f"It holds the swarm's blockchain. Replace the directory {folder} with its backup, and start the founder with "
-        f"recover=True or `swarmp2p fleet --recover`. For a project, or without a backup, see {DAMAGED_FILES_GUIDE}.",
+        f"recover=True or `swarmp2p fleet --recover`. If the swarm has got more rounds or a new experiment since then, "
+        "move the whole home away instead, and restore all of the backup. "
+        f"For a project, or without a backup, see {DAMAGED_FILES_GUIDE}.",
     )
