@@ -12,6 +12,10 @@ from tools.revisions import ROOT, checkout
 pytestmark = pytest.mark.long
 
 RELEASE = "116b3d5b"
+UPGRADES = {
+    "regions": ("sync_interval=SYNC_INTERVAL\n", 'sync_interval=SYNC_INTERVAL, metric="accuracy"\n'),
+}
+"""The changelog's step for a metric that has no name, in each example that needs it."""
 ROUNDS = 2
 TABLE = "swarmp2p/project/templates/made_up.csv"
 SHORT_COMPARISON = f"""
@@ -35,6 +39,9 @@ def examples_checkout():
     with checkout(RELEASE) as tree:
         shutil.rmtree(tree / "swarmp2p")
         (tree / "swarmp2p").symlink_to(ROOT / "swarmp2p")
+        (tree / "interop/__init__.py").write_text("")  # It installs the import hook for earlier releases' paths.
+        for name, (old, new) in UPGRADES.items():
+            edit(tree / "examples" / name / "__main__.py", old, new)
         yield tree
 
 
@@ -60,8 +67,7 @@ def terminal(stack, examples_checkout):
     ],
 )
 def test_examples_pass_the_releases_own_tests(terminal, tests):
-    """The helpers of these tests import internal modules by their old paths, which warn."""
-    terminal("python", "-m", "pytest", "-W", "default::DeprecationWarning", *tests.split())
+    terminal("python", "-m", "pytest", *tests.split())
 
 
 @pytest.mark.parametrize(
@@ -72,7 +78,7 @@ def test_examples_pass_the_releases_own_tests(terminal, tests):
     ],
 )
 def test_pytorch_examples_pass_the_releases_own_tests(terminal, tests):
-    terminal("python", "-m", "pytest", "-W", "default::DeprecationWarning", *tests.split())
+    terminal("python", "-m", "pytest", *tests.split())
 
 
 @pytest.mark.parametrize(
