@@ -178,7 +178,8 @@ accept-tests: $(VENV) interop-programs $(GETH_DEV) ## Run the tests marked `long
 		-m "long$(if $(ARGS),, and not manual and not packaging)" $(ARGS)
 
 accept-manual: $(VENV) $(NODE) $(VALIDATOR) ## Run the code blocks of the manual, in about half an hour
-	$(BIN)/python -m pytest -rP tests/test_docs.py interop/manual/test_docs.py interop/manual/test_pages.py -n $(CORES) -m manual $(ARGS)
+	$(BIN)/python -m pytest -rP tests/test_docs.py interop/manual/test_docs.py interop/manual/test_pages.py \
+		interop/compatibility/test_released_manual.py -n $(CORES) -m manual $(ARGS)
 
 accept-loop: $(VENV) $(NODE) ## Test the demo and its crash recovery, and simulate the protocol; LONG=1 takes hours
 	$(BIN)/python -m interop.acceptance.endurance $(or $(ARGS),$(if $(LONG),,--short))

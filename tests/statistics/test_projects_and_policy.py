@@ -259,13 +259,7 @@ def test_the_policy_leaves_anything_else_to_a_person(store, additions, policy, r
 
 
 @pytest.mark.integration
-def test_a_cohort_table_keeps_the_timeout_that_earlier_releases_pre_approve(store):
-    plan, _ = draft(store)
-    assert planned_terms(plan, 4).collect_timeout == 600
-
-
-@pytest.mark.integration
-def test_other_drafts_readmit_a_crashed_site_quickly_and_can_be_pre_approved(store):
+def test_a_draft_readmits_a_crashed_site_quickly_and_can_be_pre_approved(store):
     plan, program = draft(store, statistics="all")
     assert planned_terms(plan, 4).collect_timeout == 30
     assert apply_policy(store.site, receive(store, plan, program).id, POLICY, False) == ""

@@ -61,7 +61,7 @@ class MemoryNode:
     def __init__(self, folder, proxy, nursery):
         self.folder, self.manifest = folder, load_manifest(folder / "swarm.toml")
         self.run, self.sharing = StudyRunSettings.load(folder), NodeSettings.load(folder / "me")
-        self.models = SimpleNamespace()
+        self.stored_models = SimpleNamespace()
         self.store = SimpleNamespace(me=self.manifest.founders[self.run.sites.index(IDS[folder.parents[3].name])])
         self.config, self.exit_code, self.left_out, self.head = self.manifest.config(), None, (), None
         self._stream, remote = trio.testing.memory_stream_pair()
