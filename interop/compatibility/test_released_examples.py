@@ -39,7 +39,8 @@ def examples_checkout():
     with checkout(RELEASE) as tree:
         shutil.rmtree(tree / "swarmp2p")
         (tree / "swarmp2p").symlink_to(ROOT / "swarmp2p")
-        (tree / "interop/__init__.py").write_text("")  # It installs the import hook for earlier releases' paths.
+        for name in ("interop/__init__.py", "interop/support/programs.py"):  # The release's import private modules.
+            shutil.copy(ROOT / name, tree / name)
         for name, (old, new) in UPGRADES.items():
             edit(tree / "examples" / name / "__main__.py", old, new)
         yield tree

@@ -77,7 +77,7 @@ def check_contributions(swarm, reference):
 
 def list_due_warnings(case):
     """Return patterns for the warnings that say something true about a case."""
-    bad_round = 2 * task.ROUNDS_BEFORE_EVENT + 1 if case.is_masked else task.ROUNDS_BEFORE_EVENT + 1
+    bad_round = task.ROUNDS_BEFORE_EVENT + 1
     is_due_by_pattern = {
         "budget of frugal|this member has finished training": case.privacy == "short_budget",
         f"^Round {bad_round}: .* was scaled down|^Clipped the updates": case.event == "rollback",
