@@ -23,7 +23,7 @@ from swarmp2p import BlockingSwarmPeer, swarm_scaler
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
 HOSPITALS = ("Cleveland", "Hungary", "VA Long Beach")
-FIRST_YEAR_PATIENTS, ROUNDS = 8, 10
+FIRST_YEAR_PATIENTS, ROUNDS = 10, 10
 """The number of patients that each hospital has in the first year, and the number of rounds per year."""
 FEATURES, LABELS, PATIENT_HOSPITALS = load()
 TRAIN_ROWS, TEST_ROWS = stratified_split(np.char.add(PATIENT_HOSPITALS, LABELS.astype(str)), seed=0)

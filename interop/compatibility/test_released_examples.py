@@ -12,10 +12,12 @@ from tools.revisions import ROOT, checkout
 pytestmark = pytest.mark.long
 
 RELEASE = "116b3d5b"
-UPGRADES = {
-    "regions": ("sync_interval=SYNC_INTERVAL\n", 'sync_interval=SYNC_INTERVAL, metric="accuracy"\n'),
-}
-"""The changelog's step for a metric that has no name, in each example that needs it."""
+UPGRADES = [
+    ("new_data", "sync_interval=10\n", 'sync_interval=10, metric="AUC"\n'),
+    ("new_data", "FIRST_YEAR_PATIENTS, ROUNDS = 8,", "FIRST_YEAR_PATIENTS, ROUNDS = 10,"),
+    ("regions", "sync_interval=SYNC_INTERVAL\n", 'sync_interval=SYNC_INTERVAL, metric="accuracy"\n'),
+]
+"""The examples that meet a break in the changelog: a metric without a name, or a site with fewer than ten rows."""
 ROUNDS = 2
 TABLE = "swarmp2p/project/templates/made_up.csv"
 SHORT_COMPARISON = f"""
@@ -41,7 +43,7 @@ def examples_checkout():
         (tree / "swarmp2p").symlink_to(ROOT / "swarmp2p")
         for name in ("interop/__init__.py", "interop/support/programs.py"):  # The release's import private modules.
             shutil.copy(ROOT / name, tree / name)
-        for name, (old, new) in UPGRADES.items():
+        for name, old, new in UPGRADES:
             edit(tree / "examples" / name / "__main__.py", old, new)
         yield tree
 

@@ -29,6 +29,8 @@ class Script:
     """Whether a study uses its sites' validators by default."""
     has_best_model = True
     """Whether the members choose one of the merged models as the best."""
+    runs_once = False
+    """Whether the final model is the end, so that no further round would change it."""
     has_exact_counts = False
     """Whether the model's file must not be published, so that it leaves the home only on request."""
     change_hint = ""
@@ -74,6 +76,7 @@ class Statistics(Script):
     prefers_shared_chain = False  # Every round needs all sites anyway, and more sites would see their sample counts.
     has_best_model = False
     has_exact_counts = True
+    runs_once = True
     change_hint = OTHER_ANALYSES_HINT  # The analyses determine the shapes of the swarm's model.
 
     def manifest_defaults(self, sites: int, *, is_unmasked: bool = False) -> dict[str, dict[str, Any]]:

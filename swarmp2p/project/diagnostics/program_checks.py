@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from swarmp2p.common.program_kinds import kind_in
 from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
-from swarmp2p.common.statistics_program import find_final_model, is_builtin_statistics
+from swarmp2p.common.statistics_program import find_final_model
 from swarmp2p.common.study_parameters import VALIDATION_PARAMETER
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -48,8 +49,8 @@ def check_project_training_script(runner: TrainingScriptRunner, terms: Manifest)
     yield CheckResult(
         "program", f"{', '.join(program.files):.200}{' (the version that the members approved)' * founded}"
     )
-    if founded and is_builtin_statistics(program.files) and find_final_model(folder.path, runner.home).exists():
-        return  # The analyses have ended and will not run again, so their format may be one that is only read.
+    if founded and kind_in(folder.path).runs_once and find_final_model(folder.path, runner.home).exists():
+        return  # The program has ended, so its format may be one that is only read.
     model = folder / INITIAL_MODEL_FILE
     yield from _check_script_execution(runner, program, terms, model if founded and model.exists() else None)
 
