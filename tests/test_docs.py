@@ -59,7 +59,6 @@ UNTRIED = {
     "has one, and prints its report",
     "docs/guides/results/compare-runs.md": "it needs three sites: interop/apps/test_validation_site.py runs the command",
     "docs/guides/operations/clusters.md": "it needs Slurm: interop/acceptance/deploy/accept_slurm.py has a cluster",
-    "docs/guides/training/jax.md": "JAX is too large for everybody's environment: `make accept-frameworks` follows the page",
     "docs/guides/training/migrate-from-flower.md": "`make accept-migration` installs Flower and follows the page",
     "docs/guides/training/migrate-from-nvflare.md": "`make accept-migration` installs NVFlare and follows the page",
     "docs/guides/results/experiment-tracking.md": "`make accept-tracking` installs MLflow and Weights & Biases, "

@@ -4,7 +4,6 @@ import json
 import os
 import re
 from concurrent.futures import ProcessPoolExecutor
-from importlib.util import find_spec
 from multiprocessing import get_context
 
 import pytest
@@ -49,9 +48,7 @@ for module, name in names:
 
 
 def test_documented_names_can_be_imported(run_with_frameworks) -> None:
-    """JAX is not in the `dev` extra."""
-    without = set() if find_spec("jax") else {"swarmp2p.adapters.jax"}
-    run_with_frameworks(IMPORT_NAMES, names=sorted(pair for pair in supported() if pair[0] not in without))
+    run_with_frameworks(IMPORT_NAMES, names=sorted(supported()))
 
 
 RESOLVE_PATHS = """
@@ -68,11 +65,8 @@ assert not missing, missing
 
 @pytest.mark.parametrize("release", ["116b3d5b", "HEAD"])
 def test_every_import_path_that_a_release_showed_resolves(release: str, run_with_frameworks) -> None:
-    """JAX is not in the `dev` extra, so only the recorded signatures check the names in its adapter."""
     paths = {path for path in documented_import_paths(release) if not path.endswith((".run_cometbft", ".run_geth"))}
     assert len(paths) > 40
-    if not find_spec("jax"):
-        paths = {path for path in paths if not path.startswith("swarmp2p.adapters.jax")}
     run_with_frameworks(RESOLVE_PATHS, paths=sorted(paths))
 
 

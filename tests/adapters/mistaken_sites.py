@@ -13,7 +13,6 @@ os.environ.setdefault("KERAS_BACKEND", "torch")
 
 import keras
 import numpy as np
-import pytest
 from sklearn.linear_model import SGDClassifier
 from sklearn.naive_bayes import GaussianNB
 
@@ -189,7 +188,8 @@ def numpy_callback(site, **options):
 
 
 def jax_callback(site, **options):
-    jax = pytest.importorskip("jax")
+    import jax
+
     from swarmp2p.adapters.jax import SwarmCallback
 
     callback = SwarmCallback(**site.names(), **options)

@@ -1,6 +1,6 @@
 """With every adapter, the exported model is the model that the members hold and measured.
 
-`make accept-frameworks` runs the JAX recipe, and the Keras recipes on TensorFlow and JAX.
+`make accept-frameworks` runs the Keras recipes on TensorFlow and JAX.
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -25,8 +25,6 @@ RECIPES = [
 
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_the_exported_model_has_each_members_predictions_and_metric(recipe, tmp_path, chain_url):
-    if recipe is recipes.Jax:
-        pytest.importorskip("jax")
     members = [(recipe, site, tmp_path, chain_url, pipe) for site, pipe in enumerate(Pipe())]
     if recipe.needs_process:
         founder, partner = in_processes(recipes.__name__, "train_and_compare", *members)

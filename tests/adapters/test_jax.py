@@ -1,20 +1,18 @@
-"""The JAX callback. `make accept-frameworks` runs these tests with JAX installed."""
+"""The JAX callback."""
 
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
 import pytest
 
 from swarmp2p import simulate
+from swarmp2p.adapters.jax import JaxModel, SwarmCallback, save_initial_model
 from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.common.ports import free_ports
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.tensors import read_weights
-
-jax = pytest.importorskip("jax")
-
-from swarmp2p.adapters.jax import JaxModel, SwarmCallback, save_initial_model  # noqa: E402
 
 
 class State(NamedTuple):
@@ -28,7 +26,7 @@ def state() -> State:
 
 def test_weights_round_trip_preserves_the_pytree_structure(tmp_path: Path) -> None:
     """The dtypes follow JAX's default precision, not NumPy's."""
-    save_initial_model(state(), tmp_path / "first.safetensors")
+    save_initial_model(state(), tmp_path / "first.safetensors", method="fedavg")
     first = read_weights(tmp_path / "first.safetensors")
     kinds = {name: (value.shape, value.dtype.name) for name, value in first.items()}
     assert kinds == {
@@ -64,7 +62,7 @@ def test_callback_hooks_return_the_current_parameters(monkeypatch: pytest.Monkey
         SwarmCallback("swarm.toml", weight=1, evaluate=0.5)  # type: ignore[arg-type]
 
 
-@pytest.mark.integration
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_the_method_auto_gives_the_same_weights_as_with_numpy(tmp_path):
     def step(params):

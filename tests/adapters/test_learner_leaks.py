@@ -48,8 +48,6 @@ def test_the_search_finds_the_rows_of_a_site_that_consents(codec, monkeypatch):
 @pytest.mark.parametrize(("rows", "role"), [(4, "few_rows"), pytest.param(12, "trains", marks=pytest.mark.long)])
 @pytest.mark.parametrize("callback", CALLBACKS)
 def test_a_callback_keeps_only_a_tiny_founder_out(callback, rows, role):
-    if callback == "jax":
-        pytest.importorskip("jax")
     (seen,) = in_processes("tests.disclosure.callback_view", "find_callback_leaks", (callback, rows))
     assert seen == ([], [role, "trains"])
 

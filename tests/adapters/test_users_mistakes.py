@@ -1,7 +1,7 @@
 """One table of users' mistakes, run against every adapter when a member joins and when it loads a saved model.
 
 The Flower and NVIDIA FLARE adapters are absent, because their clients hand over only arrays.
-`make accept-frameworks` runs the JAX cases, and those that need TensorFlow.
+`make accept-frameworks` runs the cases that need TensorFlow.
 """
 
 import logging

@@ -24,10 +24,8 @@ import sys
 import textwrap
 import warnings
 from collections.abc import Iterable, Iterator
-from importlib.util import find_spec
 from inspect import Parameter
 from typing import Any
-from unittest.mock import MagicMock
 
 PROTOCOL_METHODS = {"__call__", "__enter__", "__aenter__", "__iter__", "__aiter__", "__len__", "__getitem__"}
 """Special methods that programs use through Python's syntax."""
@@ -182,14 +180,7 @@ def _parameter_changes(before: list[Parameter], now: list[Parameter]) -> Iterato
 def main() -> None:
     """Describe the names on standard input."""
     os.environ["KERAS_BACKEND"] = "torch"
-    if find_spec("jax") is None:  # JAX is too large for the development environment, and no signature depends on it.
-        names = json.load(sys.stdin)
-        description = describe(name for name in names if not name.startswith("swarmp2p.adapters.jax:"))
-        sys.modules["jax"] = sys.modules["jax.numpy"] = MagicMock()
-        description |= describe(name for name in names if name.startswith("swarmp2p.adapters.jax:"))
-    else:
-        description = describe(json.load(sys.stdin))
-    print(json.dumps(description))
+    print(json.dumps(describe(json.load(sys.stdin))))
 
 
 if __name__ == "__main__":

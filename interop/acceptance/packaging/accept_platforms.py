@@ -10,7 +10,7 @@ PURE_PYTHON_SOURCES = ("python-baseconv", "varint")
 
 
 @pytest.mark.parametrize("platform", ["aarch64-apple-darwin", "aarch64-manylinux_2_36"])
-@pytest.mark.parametrize("extra", ["dev", "jax", "ray", "flower", "nvflare"])  # `dev` includes all others.
+@pytest.mark.parametrize("extra", ["dev", "ray", "flower", "nvflare"])  # `dev` includes all others.
 def test_an_extra_needs_no_compiler(extra, platform):
     options = [f"--extra={extra}", f"--python-platform={platform}", "--python-version=3.12", "--only-binary=:all:"]
     options += [f"--no-binary={name}" for name in PURE_PYTHON_SOURCES]
