@@ -11,7 +11,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
 from swarmp2p.adapters.torch_distributed import is_sharded
-from swarmp2p.adapters.torch_names import to_shared_name
+from swarmp2p.adapters.torch_names import TensorNames
 from swarmp2p.adapters.torch_non_iid_methods import FedAvg
 from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors
 from swarmp2p.ml.auto_method.local_training import AdamState, AutoTraining
@@ -33,7 +33,7 @@ class TorchAutoMethod(FedAvg):
     """
 
     def __init__(self, module: torch.nn.Module, shared_names: Collection[str], *, is_private: bool) -> None:
-        parameters = {to_shared_name(name): parameter for name, parameter in module.named_parameters()}
+        parameters = TensorNames(module).find_parameters()
         super().__init__(
             TrainingMethod("auto"), module, {name: parameters[name] for name in parameters.keys() & shared_names}
         )
@@ -137,12 +137,11 @@ class TorchAutoMethod(FedAvg):
 
 def _find_batch_norms(module: torch.nn.Module) -> list[tuple[BatchNormTensors[str], _BatchNorm]]:
     """Return the trained layers with their tensors' names. One that has several names is left as it is."""
-    prefixes: dict[_BatchNorm, list[str]] = {}
-    for prefix, layer in module.named_modules(remove_duplicate=False):
+    named = TensorNames(module)
+    found = []
+    for layer in module.modules():
         if isinstance(layer, _BatchNorm) and all(parameter.requires_grad for parameter in layer.parameters()):
-            prefixes.setdefault(layer, []).append(prefix)
-    return [
-        (BatchNormTensors(*(to_shared_name(f"{prefix}.{key}") for key in _BATCH_NORM_ATTRIBUTES)), layer)
-        for layer, (prefix, *aliases) in prefixes.items()
-        if not aliases
-    ]
+            names = [named.list_names(getattr(layer, key)) for key in _BATCH_NORM_ATTRIBUTES]
+            if all(len(each) == 1 for each in names):
+                found.append((BatchNormTensors(*(name for (name,) in names)), layer))
+    return found

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from swarmp2p.adapters.torch_names import tensors_by_shared_name, to_shared_name
+from swarmp2p.adapters.torch_names import tensors_by_shared_name
 from swarmp2p.adapters.torch_wrappers import inherits
 from swarmp2p.ml.pretrained_saving import quiet_transformers
 
@@ -38,8 +38,9 @@ def find_unsupplied_tensors(module: Module, shared_names: Collection[str]) -> fr
     unsupplied: set[int] = set()
     for base in _find_loaded_models(module):
         frozen = {
-            ".".join(part for part in to_shared_name(name).split(".") if part not in _PEFT_WRAPPER_NAMES): id(parameter)
-            for name, parameter in base.named_parameters(remove_duplicate=False)
+            ".".join(part for part in name.split(".") if part not in _PEFT_WRAPPER_NAMES): id(parameter)
+            for name, parameter in tensors_by_shared_name(base).items()
+            if isinstance(parameter, torch.nn.Parameter)
             if not (parameter.requires_grad or parameter.is_meta or id(parameter) in shared)
             if parameter.is_floating_point() and parameter.element_size() > 1  # The others are quantized.
         }

@@ -23,19 +23,22 @@ def quantized_state(module: torch.nn.Module, state: Mapping[str, Any]) -> dict[s
 
     They are neither parameters nor buffers, and those layers fail to load a state dict that lacks them.
     """
-    prefixes = tuple(
-        to_shared_name(f"{name}.") if name else ""
-        for name, layer in module.named_modules(remove_duplicate=False)
-        if any(base.__module__.startswith(QUANTIZED_LAYER_PACKAGES) for base in type(layer).__mro__)
+    suffixes = tuple(
+        f".{key}"
+        for key in {key for layer in module.modules() if _is_quantized_layer(layer) for key in layer.state_dict()}
     )
-    if not prefixes:
+    if not suffixes:
         return {}
     registered = tensors_by_shared_name(module)
     return {
         key: value
         for key, value in state.items()
-        if (name := to_shared_name(key)).startswith(prefixes) and name not in registered
+        if f".{key}".endswith(suffixes) and to_shared_name(key) not in registered
     }
+
+
+def _is_quantized_layer(layer: torch.nn.Module) -> bool:
+    return any(base.__module__.startswith(QUANTIZED_LAYER_PACKAGES) for base in type(layer).__mro__)
 
 
 def describe_constants(values: Mapping[str, Any]) -> dict[str, str]:

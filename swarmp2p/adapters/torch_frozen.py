@@ -9,7 +9,7 @@ import torch
 from swarmp2p.adapters.frozen_tensors import FINGERPRINT_SAMPLE_SIZE, TensorFingerprint
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector, is_excluded_by_name
 from swarmp2p.adapters.torch_distributed import gather_tensor, is_sharded_tensor
-from swarmp2p.adapters.torch_names import tensors_by_shared_name, to_shared_name
+from swarmp2p.adapters.torch_names import TensorNames, tensors_by_shared_name, to_shared_name
 from swarmp2p.ml.merge.weights_description import BASE_MODEL_DIGEST_METADATA_KEY, FROZEN_DIGEST_METADATA_KEY
 
 CHECKSUM_DTYPE_BY_ITEM_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64, 16: torch.int64}
@@ -58,8 +58,9 @@ def describe_frozen_base(
     first_values = hashlib.sha256()
     whole_tensors = hashlib.sha256()
     has_frozen = False
-    for key, parameter in module.named_parameters():
-        name = to_shared_name(key)
+    named = TensorNames(module)
+    for path, parameter in module.named_parameters():
+        name, *_ = named.list_names(parameter) or [path]  # Some models leave their base out of the state dict.
         is_unused_copy = ".original_module." in name  # PEFT keeps a layer from before training.
         if parameter.requires_grad or is_unused_copy or (name in shared and name not in additions):
             continue

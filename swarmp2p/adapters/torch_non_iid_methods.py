@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
-from swarmp2p.adapters.torch_names import tensors_by_shared_name, to_shared_name
+from swarmp2p.adapters.torch_names import TensorNames
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.method_tensors import CONTROL_VARIATE_SUFFIX
 from swarmp2p.ml.merge.training_methods import TrainingMethod
@@ -360,16 +360,16 @@ class Ditto(FedProx):
         models share.
         """
         if self._inactive_tensors is None:
-            names = {id(tensor): name for name, tensor in tensors_by_shared_name(self._module).items()}
+            named = TensorNames(self._module)
             parameters = (tensor for group in self._optimizer.param_groups for tensor in group["params"])
             self._trained_parameters = {
-                names.get(id(tensor), f"#{index}"): tensor for index, tensor in enumerate(parameters)
+                (named.list_names(tensor) or [f"#{index}"])[-1]: tensor for index, tensor in enumerate(parameters)
             }
             self._buffers = {
-                to_shared_name(f"{prefix}.{name}".removeprefix(".")): (submodule, name)
-                for prefix, submodule in self._module.named_modules()
-                for name, _ in submodule.named_buffers(recurse=False)
-                if not isinstance(submodule, ScalerLayer) and name not in submodule._non_persistent_buffers_set
+                names[0]: (layer, attribute)
+                for layer in self._module.modules()
+                for attribute, buffer in layer.named_buffers(recurse=False)
+                if not isinstance(layer, ScalerLayer) and (names := named.list_names(buffer))
             }
         return self._trained_parameters | {name: getattr(*place) for name, place in self._buffers.items()}
 
@@ -390,8 +390,8 @@ TRAINING_METHOD_CLASSES: Mapping[str, type[FedAvg]] = {
 """The class that implements each training method other than `auto`, by the method's name."""
 
 
-def unshared_tensor_name_prefixes(method: TrainingMethod, module: torch.nn.Module) -> tuple[str, ...]:
-    """Return the name prefixes of the tensors that the training method keeps local to each member.
+def find_local_tensors(method: TrainingMethod, module: torch.nn.Module) -> list[Tensor]:
+    """Return the tensors that the training method keeps local to each member.
 
     FedBN keeps the scale, shift and running statistics of each batch normalization layer. See X. Li et al., "FedBN:
     federated learning on non-IID features via local batch normalization", 2021.
@@ -400,12 +400,11 @@ def unshared_tensor_name_prefixes(method: TrainingMethod, module: torch.nn.Modul
         ConfigError: If the method is FedBN and the model has no batch normalization layer.
     """
     if method.name != "fedbn":
-        return ()
-    submodules = module.named_modules(remove_duplicate=False)
-    prefixes = tuple(f"{name}." for name, submodule in submodules if name and isinstance(submodule, _BatchNorm))
-    if not prefixes:
+        return []
+    layers = [layer for layer in module.modules() if isinstance(layer, _BatchNorm) and layer is not module]
+    if not layers:
         raise ConfigError(
             'method="fedbn" keeps BatchNorm layers local to each member, but the model has no BatchNorm layers.',
             'Add BatchNorm layers, or keep other layers local by name, for example: share="!head.*".',
         )
-    return prefixes
+    return [tensor for layer in layers for tensor in (*layer.parameters(), *layer.buffers())]

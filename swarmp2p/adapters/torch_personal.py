@@ -9,7 +9,7 @@ from torch.nn.parameter import is_lazy
 
 from swarmp2p.adapters.torch_distributed import gather_tensor, is_sharded_tensor, shard_like
 from swarmp2p.adapters.torch_frozen import checksum_tensor
-from swarmp2p.adapters.torch_names import tensors_by_shared_name, to_shared_name
+from swarmp2p.adapters.torch_names import tensors_by_shared_name
 from swarmp2p.core.errors import SchemaMismatch
 
 
@@ -42,13 +42,12 @@ class PersonalTensors:
         listed = {id(tensors[name]) for name in self._excluded & tensors.keys()}
         if len(listed) == len({*map(id, tensors.values())}):
             return {}
-        persistent = {*map(to_shared_name, self._module.state_dict())}
         unshared = {}
         for name, tensor in tensors.items():
             is_dense = (
                 not is_lazy(tensor) and tensor.layout is torch.strided and not (tensor.is_meta or tensor.is_quantized)
             )
-            if is_dense and name in persistent and id(tensor) not in listed:
+            if is_dense and id(tensor) not in listed:
                 listed.add(id(tensor))
                 unshared[name] = tensor
         return unshared

@@ -12,7 +12,7 @@ from typing import Any
 from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
-from swarmp2p.adapters.torch_names import tensors_by_shared_name, to_shared_name
+from swarmp2p.adapters.torch_names import TensorNames, tensors_by_shared_name, to_shared_name
 from swarmp2p.adapters.torch_wrappers import inherits
 from swarmp2p.ml.merge.weights_description import ADAPTER_METADATA_KEY, PRETRAINED_METADATA_KEY
 from swarmp2p.ml.pretrained_directory import PretrainedLayout
@@ -40,7 +40,7 @@ def find_pretrained_model(module: Module) -> tuple[str, Any] | None:
     for name, layer in module.named_modules():
         is_pretrained = inherits(layer, "PeftModel") or inherits(layer, "PreTrainedModel") or _own_adapters(layer)
         if is_pretrained and trained <= {*map(id, layer.parameters())}:
-            return _name_prefix(name), layer
+            return _name_prefix(module, name, layer), layer
     return None
 
 
@@ -102,8 +102,12 @@ def _warn_of_frozen_bytes(frozen: int, total: int) -> None:
     )
 
 
-def _name_prefix(module_name: str) -> str:
-    return to_shared_name(f"{module_name}.") if module_name else ""
+def _name_prefix(module: Module, path: str, layer: Module) -> str:
+    """Return the prefix of a layer's tensors. Its `path` stands in if the module's state dict has none of them."""
+    if layer is module:
+        return ""
+    prefix, *_ = TensorNames(module).find_prefixes(layer) or [to_shared_name(f"{path}.")]
+    return prefix
 
 
 def _own_adapters(layer: Any) -> dict[str, Any]:
@@ -116,11 +120,11 @@ def _own_adapters(layer: Any) -> dict[str, Any]:
 
 def _find_adapters(module: Module) -> Iterator[tuple[str, str, Any]]:
     """Yield the prefix of its model's tensors, the name and the configuration of each adapter."""
-    prefixes: tuple[str, ...] = ()
+    covered: set[Module] = set()
     for name, layer in module.named_modules():
-        prefix = _name_prefix(name)
-        if not prefix.startswith(prefixes) and (adapters := _own_adapters(layer)):
-            prefixes += (prefix,)
+        if layer not in covered and (adapters := _own_adapters(layer)):
+            covered.update(layer.modules())
+            prefix = _name_prefix(module, name, layer)
             yield from ((prefix, adapter, config) for adapter, config in adapters.items())
 
 

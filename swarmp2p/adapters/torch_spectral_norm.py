@@ -15,7 +15,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 
 from swarmp2p.adapters.torch_distributed import gather_tensor
 from swarmp2p.adapters.torch_modes import preserving_modes
-from swarmp2p.adapters.torch_names import tensors_by_shared_name, to_shared_name
+from swarmp2p.adapters.torch_names import TensorNames, tensors_by_shared_name
 
 _log = logging.getLogger(__name__)
 
@@ -112,24 +112,26 @@ def refresh_spectral_norm(model: torch.nn.Module) -> None:
 
 def _find_normalized_weights(model: torch.nn.Module) -> Iterator[_NormalizedWeight]:
     """Yield the layers of both `torch.nn.utils.spectral_norm` and `torch.nn.utils.parametrizations.spectral_norm`."""
-    for name, module in model.named_modules(remove_duplicate=False):
-        prefix = to_shared_name(f"{name}.") if name else ""
+    named = TensorNames(model)
+    for module in model.modules():
         for hook in module._forward_pre_hooks.values():
             if isinstance(hook, SpectralNorm):
-                weight = prefix + hook.name
-                yield _NormalizedWeight(
-                    (f"{weight}_orig",), f"{weight}_u", f"{weight}_v", hook.reshape_weight_to_matrix
-                )
+                for prefix in named.find_prefixes(module):
+                    weight = prefix + hook.name
+                    yield _NormalizedWeight(
+                        (f"{weight}_orig",), f"{weight}_u", f"{weight}_v", hook.reshape_weight_to_matrix
+                    )
         if isinstance(module, ParametrizationList):
             originals = ["original"] if module.is_tensor else [f"original{index}" for index in range(module.ntensors)]
             for index, step in enumerate(module):
                 if isinstance(step, _SpectralNorm) and hasattr(step, "_u"):  # A one-dimensional weight has no vectors.
-                    yield _NormalizedWeight(
-                        tuple(prefix + original for original in originals),
-                        f"{prefix}{index}._u",
-                        f"{prefix}{index}._v",
-                        partial(_parametrized_matrix, module, index),
-                    )
+                    for prefix in named.find_prefixes(module):
+                        yield _NormalizedWeight(
+                            tuple(prefix + original for original in originals),
+                            f"{prefix}{index}._u",
+                            f"{prefix}{index}._v",
+                            partial(_parametrized_matrix, module, index),
+                        )
 
 
 def _parametrized_matrix(steps: ParametrizationList, index: int, *inputs: Tensor) -> Tensor:

@@ -37,17 +37,8 @@ from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 from swarmp2p.adapters.torch_frozen import describe_frozen_base, fingerprint_tensors
 from swarmp2p.adapters.torch_labels import find_dataset_classes, find_output_weight
 from swarmp2p.adapters.torch_modes import preserving_modes
-from swarmp2p.adapters.torch_names import (
-    CHECKPOINT_WRAPPER_NAME_PREFIX,  # noqa: F401 - released here
-    TORCH_COMPILE_NAME_PREFIX,  # noqa: F401 - released here
-    tensors_by_shared_name,
-    to_shared_name,
-)
-from swarmp2p.adapters.torch_non_iid_methods import (
-    TRAINING_METHOD_CLASSES,
-    FedAvg,
-    unshared_tensor_name_prefixes,
-)
+from swarmp2p.adapters.torch_names import TensorNames, tensors_by_shared_name, to_shared_name
+from swarmp2p.adapters.torch_non_iid_methods import TRAINING_METHOD_CLASSES, FedAvg, find_local_tensors
 from swarmp2p.adapters.torch_optimizers import reset_optimizers
 from swarmp2p.adapters.torch_personal import PersonalTensors
 from swarmp2p.adapters.torch_pretrained import (
@@ -58,8 +49,7 @@ from swarmp2p.adapters.torch_pretrained import (
 )
 from swarmp2p.adapters.torch_spectral_norm import SpectralNormEstimates
 from swarmp2p.adapters.torch_steps import OptimizerStepObserver
-from swarmp2p.adapters.torch_wrappers import has_opacus_wrapper
-from swarmp2p.adapters.torch_wrappers import unwrap_module as unwrap_module
+from swarmp2p.adapters.torch_wrappers import has_opacus_wrapper, unwrap_module
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.dataset_labels import describe_labels
 from swarmp2p.ml.merge.tensors import read_weights, write_weights
@@ -94,8 +84,8 @@ class TorchModel:
         dataset: The training data, which may show how this site numbers its classes.
 
     Raises:
-        ConfigError: If `module` is not a module or is sharded in an unsupported way, no tensor would be shared, or the
-            method does not suit the module.
+        ConfigError: If `module` is not a module or is sharded in an unsupported way, no tensor would be shared, a
+            trainable parameter is missing from the state dict, or the method does not suit the module.
     """
 
     def __init__(
@@ -135,8 +125,10 @@ class TorchModel:
             for name, value in state.items()
             if isinstance(value, torch.Tensor) and name not in packed
         }
-        parameters = inner.named_parameters(remove_duplicate=False)
-        trainable = {to_shared_name(name) for name, parameter in parameters if parameter.requires_grad}
+        named = TensorNames(inner)
+        trainable = named.collect_names(parameter for parameter in inner.parameters() if parameter.requires_grad)
+        self._derived_values = sum(state[key].numel() for name, key in tensors.items() if name not in named.tensors)
+        """The size of the entries that the module computes for its state dict, such as the parts of a fused weight."""
         self._accepts_wrapped_names = has_opacus_wrapper(module)
         self._uses_wrapped_names = False
         selector = with_or_without_prefix(share, OPACUS_NAME_PREFIX, tensors) if self._accepts_wrapped_names else share
@@ -171,24 +163,18 @@ class TorchModel:
 
     def _set_method(self, text: str) -> None:
         method = parse_training_method(text)
-        local_prefixes = tuple(map(to_shared_name, unshared_tensor_name_prefixes(method, self._module)))
-        names = {
-            shared_name: name
-            for shared_name, name in self._selected_names.items()
-            if not shared_name.startswith(local_prefixes)
-        }
+        named = TensorNames(self._module)
+        needs_parameters = self._share is not None or method.corrects_gradients
+        _require_named_parameters(self._module, named, 0 if needs_parameters else self._derived_values)
+        local = named.collect_names(find_local_tensors(method, self._module))
+        names = {shared_name: name for shared_name, name in self._selected_names.items() if shared_name not in local}
         if not names:
             raise ConfigError(
                 f"The training method {method} keeps all selected tensors local, so there is nothing to share "
                 f"with the swarm.",
                 "Set `share` to include layers other than BatchNorm.",
             )
-        parameters = {
-            to_shared_name(name): parameter
-            for name, parameter in self._module.named_parameters()
-            if parameter.requires_grad
-        }
-        shared = {shared_name: parameter for shared_name, parameter in parameters.items() if shared_name in names}
+        shared = {name: each for name, each in named.find_parameters().items() if each.requires_grad and name in names}
         self.method = method
         self._trained_names = [names[shared_name] for shared_name in shared]
         self.by_method: FedAvg = (
@@ -198,9 +184,9 @@ class TorchModel:
         )
         """The object that implements the training method."""
         if names != self._shared_names:  # Describing a large frozen base takes time.
-            self._select_tensors(names, local_prefixes)
+            self._select_tensors(names, local)
 
-    def _select_tensors(self, names: dict[str, str], local_prefixes: tuple[str, ...]) -> None:
+    def _select_tensors(self, names: dict[str, str], local: Collection[str]) -> None:
         self._shared_names = names
         self._aliases = _find_tied_parameters(self._module, names)
         """The first shared name of each tied parameter, by its further names. A swarm's model may omit those."""
@@ -208,14 +194,12 @@ class TorchModel:
         self._frozen_buffer_names = self._shared_buffer_names() if self._keeps_buffers else set()
         self._received_buffers: dict[str, torch.Tensor] = {}
         """The buffers that are submitted as they were when the swarm's model was loaded."""
-        self._frozen_check = self._create_frozen_check(local_prefixes)
-        own_settings = _loss_buffer_names(self._module) | {
-            *filter(CLASS_WEIGHTS_NAME.search, dict(self._module.named_buffers()))
-        }
-        self._personal = PersonalTensors(self._module, {*names, *map(to_shared_name, own_settings)})
-        self._description = self._discover_description(local_prefixes)
+        self._frozen_check = self._create_frozen_check(local)
+        own_settings = {*_loss_buffer_names(self._module), *filter(CLASS_WEIGHTS_NAME.search, self._buffer_names())}
+        self._personal = PersonalTensors(self._module, {*names, *own_settings})
+        self._description = self._discover_description(local)
 
-    def _discover_description(self, personal_prefixes: tuple[str, ...]) -> WeightsWithMetadata:
+    def _discover_description(self, local: Collection[str]) -> WeightsWithMetadata:
         discovered: dict[str, Any] = {}
         output = find_output_weight(self._module)
         output_names = {name for name, tensor in tensors_by_shared_name(self._module).items() if tensor is output}
@@ -226,24 +210,20 @@ class TorchModel:
         description = WeightsWithMetadata({}, **discovered | self._declared_names)
         base = describe_frozen_base(self._module, self._shared_names, self._additions, self._share)
         description.metadata |= base
-        description.metadata |= describe_constants(self._find_constants(personal_prefixes, includes_base=not base))
+        description.metadata |= describe_constants(self._find_constants(local, includes_base=not base))
         description.metadata |= describe_pretrained_model(self._module, self._shared_names, self._unsupplied)
         if self._accepts_wrapped_names:
             description.metadata[WRAPPED_METADATA_KEY] = "opacus"
         return description
 
-    def _find_constants(self, personal_prefixes: tuple[str, ...], *, includes_base: bool) -> dict[str, Any]:
+    def _find_constants(self, local: Collection[str], *, includes_base: bool) -> dict[str, Any]:
         """Return the unshared buffers and quantized weights that should be the same for all members, by name.
 
         A quantized base, as in QLoRA, has no digest, so `includes_base` adds its remaining float parameters.
         """
         tensors = tensors_by_shared_name(self._module)
         shared = {id(tensors[name]) for name in self._shared_names.keys() & tensors.keys()}
-        unshared = {
-            name: tensor
-            for name, tensor in tensors.items()
-            if id(tensor) not in shared and not name.startswith(personal_prefixes)
-        }
+        unshared = {name: tensor for name, tensor in tensors.items() if id(tensor) not in shared and name not in local}
         if any(tensor.requires_grad for tensor in unshared.values()):  # The members' models differ on purpose.
             return {}
         names = {
@@ -263,7 +243,7 @@ class TorchModel:
             if not (CLASS_WEIGHTS_NAME.search(name) or is_excluded_by_name(name, self._share))
         }
 
-    def _create_frozen_check(self, personal_prefixes: tuple[str, ...]) -> FrozenTensorCheck:
+    def _create_frozen_check(self, local: Collection[str]) -> FrozenTensorCheck:
         tensors = tensors_by_shared_name(self._module)
         exempt = {id(tensors[name]) for name in {*self._shared_names, *_loss_buffer_names(self._module)} & {*tensors}}
         exempt |= {id(tensors[name]) for name in self._spectral_norms.vector_names}
@@ -276,7 +256,7 @@ class TorchModel:
         unshared = {
             name
             for name, tensor in tensors.items()
-            if not (tensor.requires_grad or id(tensor) in exempt or name.startswith(personal_prefixes))
+            if not (tensor.requires_grad or id(tensor) in exempt or name in local)
         }
         parameters = {name for name in unshared if isinstance(tensors[name], torch.nn.Parameter)}
         fingerprint = partial(fingerprint_tensors, self._module)
@@ -479,7 +459,12 @@ class TorchModel:
         if packed := quantized_state(self._module, own):
             state.update(packed)
             state._metadata = getattr(own, "_metadata", None)  # It has the versions of the layers' formats.
-        self._module.load_state_dict(state, strict=False)
+        report = self._module.load_state_dict(state, strict=False)
+        # A wrapper that renames its tensors for saving may not rename them for loading, as when it is a submodule.
+        if skipped := tensors.keys() & getattr(report, "unexpected_keys", ()):
+            targets = tensors_by_shared_name(self._module)
+            for key in skipped:
+                _copy_into(targets.get(to_shared_name(key)), tensors[key], key)
 
     def _warn_if_settings_are_replaced(self, weights: Mapping[str, Any]) -> None:
         for name in sorted(self._unchecked_settings & weights.keys()):
@@ -513,8 +498,10 @@ class TorchModel:
         return self._shared_buffer_names() | self.by_method.extra_names | self._additions
 
     def _shared_buffer_names(self) -> set[str]:
-        buffers = {to_shared_name(name) for name, _ in self._module.named_buffers(remove_duplicate=False)}
-        return buffers & self._shared_names.keys()
+        return self._buffer_names() & self._shared_names.keys()
+
+    def _buffer_names(self) -> set[str]:
+        return TensorNames(self._module).collect_names(self._module.buffers())
 
     def whole(self, weights: Mapping[str, Any], personal: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Build a complete state dict from merged weights.
@@ -616,33 +603,58 @@ def get_class_labels(module: torch.nn.Module) -> list[str] | None:
     return None if all(name == f"LABEL_{index}" for index, name in enumerate(names)) else names
 
 
+def _require_named_parameters(module: torch.nn.Module, named: TensorNames, derived_values: int) -> None:
+    """Raise `ConfigError` for a trainable parameter outside the state dict, unless its `derived_values` can hold it."""
+    unnamed = {
+        path: parameter
+        for path, parameter in module.named_parameters()
+        if parameter.requires_grad and not named.list_names(parameter)
+    }
+    if sum(parameter.numel() for parameter in unnamed.values()) > derived_values:
+        raise ConfigError(
+            f"The parameter {min(unnamed)} is trainable, but the model's state_dict() does not have it, so it can be "
+            f"neither shared nor saved.",
+            "Let state_dict() return the parameter. If no optimizer trains it, freeze it with requires_grad_(False).",
+        )
+
+
+def _copy_into(target: torch.Tensor | None, value: torch.Tensor, key: str) -> None:
+    if target is None or target.shape != value.shape:
+        raise SchemaMismatch(
+            f"The model's load_state_dict() does not load the swarm's tensor {key}.",
+            "Use the same model at every site, and make sure that it can load its own state_dict().",
+        )
+    with torch.no_grad():
+        target.copy_(value)
+
+
 def _find_tied_parameters(module: torch.nn.Module, shared_names: Collection[str]) -> dict[str, str]:
     """Return each shared name of a parameter that already has an earlier shared name, together with that earlier name."""
     first_names: dict[int, str] = {}
     names = {
-        shared_name: first_names.setdefault(id(parameter), shared_name)
-        for name, parameter in module.named_parameters(remove_duplicate=False)
-        if (shared_name := to_shared_name(name)) in shared_names
+        name: first_names.setdefault(id(tensor), name)
+        for name, tensor in tensors_by_shared_name(module).items()
+        if name in shared_names and isinstance(tensor, torch.nn.Parameter)
     }
     return {alias: name for alias, name in names.items() if alias != name}
 
 
 def _loss_buffer_names(module: torch.nn.Module) -> set[str]:
     """Return the names of the buffers of loss functions. A layer with parameters, such as `NetWithLoss`, is a model."""
-    return {
-        to_shared_name(name)
-        for prefix, layer in module.named_modules(remove_duplicate=False)
+    return TensorNames(module).collect_names(
+        buffer
+        for layer in module.modules()
         if isinstance(layer, _Loss) or type(layer).__name__.endswith(("Loss", "Criterion"))
-        if prefix and next(layer.parameters(), None) is None
-        for name, _ in layer.named_buffers(prefix, recurse=False)
-    }
+        if layer is not module and next(layer.parameters(), None) is None
+        for buffer in layer.buffers(recurse=False)
+    )
 
 
 def _normalization_buffer_names(module: torch.nn.Module) -> set[str]:
     """Return the names of the buffers that normalization layers update in training mode, even if they are frozen."""
-    return {
-        to_shared_name(name)
-        for prefix, layer in module.named_modules(remove_duplicate=False)
+    return TensorNames(module).collect_names(
+        buffer
+        for layer in module.modules()
         if getattr(layer, "track_running_stats", False) or isinstance(layer, ScalerLayer)
-        for name, _ in layer.named_buffers(prefix, recurse=False)
-    }
+        for buffer in layer.buffers(recurse=False)
+    )

@@ -1,12 +1,15 @@
-"""The modules and optimizers inside the wrappers of `torch.compile`, data parallelism, Accelerate, Lightning and Opacus.
+"""The modules, optimizers and loaders inside the wrappers of other libraries.
 
-Wrappers are recognized by the names of their classes, so that their packages need not be imported.
+Most wrappers of modules need no unwrapping, because they keep the keys of the state dict (see `torch_names`). The few that
+add a prefix look like any model with one submodule, so they are listed by the names of their classes.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import Any, TypeVar, cast
+from collections.abc import Iterator
+from typing import Any, TypeVar
 
-import torch
+from torch.nn import Module
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
 from swarmp2p.adapters.torch_names import TORCH_COMPILE_NAME_PREFIX
 from swarmp2p.ml.merge.wrapped_names import OPACUS_NAME_PREFIX
@@ -14,17 +17,12 @@ from swarmp2p.ml.merge.wrapped_names import OPACUS_NAME_PREFIX
 WrappedT = TypeVar("WrappedT")
 
 _OPACUS_WRAPPER = "AbstractGradSampleModule"
-_MODULE_ATTRIBUTE_BY_WRAPPER = {
-    "OptimizedModule": TORCH_COMPILE_NAME_PREFIX.removesuffix("."),
-    "DataParallel": "module",
-    "DistributedDataParallel": "module",
-    "DifferentiallyPrivateDistributedDataParallel": "module",
-    _OPACUS_WRAPPER: OPACUS_NAME_PREFIX.removesuffix("."),
-}
-_OPTIMIZER_ATTRIBUTE_BY_WRAPPER = {
-    "AcceleratedOptimizer": "optimizer",
-    "LightningOptimizer": "optimizer",
-    "DPOptimizer": "original_optimizer",
+_PREFIX_BY_WRAPPER = {
+    "OptimizedModule": TORCH_COMPILE_NAME_PREFIX,
+    "DataParallel": "module.",
+    "DistributedDataParallel": "module.",
+    "DifferentiallyPrivateDistributedDataParallel": "module.",
+    _OPACUS_WRAPPER: OPACUS_NAME_PREFIX,
 }
 
 
@@ -33,29 +31,43 @@ def inherits(item: object, class_name: str) -> bool:
     return any(base.__name__ == class_name for base in type(item).__mro__)
 
 
-def unwrap_module(module: torch.nn.Module) -> torch.nn.Module:
-    """Return the module inside any wrappers. Its tensors have the same names at all members."""
-    *_, inner = _peel(module, _MODULE_ATTRIBUTE_BY_WRAPPER)
+def unwrap_module(module: Module) -> Module:
+    """Return the module inside any wrappers that add a prefix. Its tensors have the same names at all members."""
+    *_, inner = _peel(module)
     return inner
+
+
+def has_opacus_wrapper(module: Module) -> bool:
+    """Return whether the user's own `PrivacyEngine` has wrapped the module."""
+    return any(inherits(layer, _OPACUS_WRAPPER) for layer in _peel(module))
+
+
+def _peel(module: Module) -> Iterator[Module]:
+    """Yield `module` and the modules inside it, from the outside in."""
+    yield module
+    for wrapper, prefix in _PREFIX_BY_WRAPPER.items():
+        if inherits(module, wrapper) and (inner := getattr(module, prefix.removesuffix("."), None)) is not None:
+            yield from _peel(inner)
+            return
 
 
 def unwrap_optimizer(optimizer: WrappedT) -> WrappedT:
-    """Return the optimizer inside any wrappers, which have neither step hooks nor state of their own."""
-    *_, inner = _peel(optimizer, _OPTIMIZER_ATTRIBUTE_BY_WRAPPER)
-    return inner
+    """Return the optimizer that takes the steps. A wrapper presents that one's parameters and state as its own."""
+    outer: Any = optimizer
+    for inner in _list_attributes(outer, Optimizer):
+        if all(getattr(outer, name, None) is getattr(inner, name) for name in ("param_groups", "state")):
+            return unwrap_optimizer(inner)  # type: ignore[no-any-return]
+    return optimizer
 
 
-def has_opacus_wrapper(module: torch.nn.Module) -> bool:
-    """Return whether the user's own `PrivacyEngine` has wrapped the module."""
-    return any(inherits(layer, _OPACUS_WRAPPER) for layer in _peel(module, _MODULE_ATTRIBUTE_BY_WRAPPER))
+def unwrap_loader(loader: Any) -> Any:
+    """Return the `DataLoader` inside an object that presents its dataset and its sampler, or else the object itself."""
+    if not isinstance(loader, DataLoader):
+        for inner in _list_attributes(loader, DataLoader):
+            if all(getattr(loader, name, None) is getattr(inner, name) for name in ("dataset", "sampler")):
+                return inner
+    return loader
 
 
-def _peel(item: WrappedT, attribute_by_wrapper: Mapping[str, str]) -> Iterator[WrappedT]:
-    """Yield `item` and everything inside it, from the outside in."""
-    current: Any = item
-    while True:
-        yield cast(WrappedT, current)
-        attribute = next((name for wrapper, name in attribute_by_wrapper.items() if inherits(current, wrapper)), None)
-        if attribute is None or not hasattr(current, attribute):
-            return
-        current = getattr(current, attribute)
+def _list_attributes(item: object, kind: type) -> list[Any]:
+    return [value for value in getattr(item, "__dict__", {}).values() if isinstance(value, kind) and value is not item]
