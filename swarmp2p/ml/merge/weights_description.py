@@ -37,6 +37,8 @@ ADAPTER_METADATA_KEY = "swarmp2p.adapter"
 """The metadata key of a JSON object with the PEFT settings that affect predictions."""
 PRETRAINED_METADATA_KEY = "swarmp2p.pretrained"
 """The metadata key of a `PretrainedLayout`, which serves exports and is not compared."""
+XGBOOST_METADATA_KEY = "swarmp2p.xgboost"
+"""The metadata key of a `BoosterLayout`, with which a model predicts without its training data."""
 MODEL_DESCRIPTION_METADATA_KEYS = (
     COLUMN_NAMES_METADATA_KEY,
     CLASS_NAMES_METADATA_KEY,
@@ -50,6 +52,7 @@ MODEL_DESCRIPTION_METADATA_KEYS = (
     LABELS_METADATA_KEY,
     ADAPTER_METADATA_KEY,
     PRETRAINED_METADATA_KEY,
+    XGBOOST_METADATA_KEY,
 )
 OPTIONAL_TENSORS_METADATA_KEY = "swarmp2p.optional"
 """The metadata key that lists tensors which a learner shares only if the swarm's model has them."""
