@@ -18,7 +18,7 @@ EXTRAS = {
     "onnx": "swarmp2p/adapters/onnx.py",
     "keras": "swarmp2p/adapters/keras",
     "inference": "swarmp2p/apps/private_inference/(mpc_arithmetic|worker).py",
-    "jax": "swarmp2p/adapters/jax.py",
+    "jax": "swarmp2p/adapters/jax",
     "flower": "swarmp2p/adapters/flower/",
     "nvflare": "swarmp2p/adapters/nvflare/",
     "sklearn": "swarmp2p/(adapters/(sklearn|boosting|boosted_model)|ml/boosting/trees|simulation/standard_models)",

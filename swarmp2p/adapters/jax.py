@@ -1,51 +1,91 @@
 """Swarm learning with JAX, Flax and Optax, through a callback for training steps that return new weights."""
 
-from collections.abc import Callable
+import logging
+import sys
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar, Unpack
 
 import jax
 import numpy as np
 
+from swarmp2p.adapters.jax_leaves import Leaf, Role, find_layer_without_statistics, is_nnx_module, list_leaves
 from swarmp2p.adapters.keywords import LoopKeywords
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
+from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.ml.auto_method.carried_tensors import guess_untrained
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.auto_learner import AutoModel
+from swarmp2p.peer.files.saved_models import load_weights
 
 Tree = TypeVar("Tree")
 
+_log = logging.getLogger(__name__)
+_WHOLE_STATE = "the NNX model itself, the whole TrainState, or all of Linen's variables"
+
 
 class JaxModel(LoopModel):
-    """An adapter that lets `TrainingLoop` read and replace weights held in any JAX pytree, such as nested lists and
-    dicts or a module.
+    """An adapter that lets `TrainingLoop` read and replace the model in any JAX pytree, or in a Flax NNX module.
+
+    Random keys, an optimizer's state, functions and other leaves that are not part of the model stay local.
 
     Args:
-        weights: The pytree of weights. Merging replaces the `weights` attribute with a new pytree.
+        weights: The pytree. Merging replaces the `weights` attribute with a new pytree, but updates an NNX module in place.
     """
 
     def __init__(self, weights: Any = None) -> None:
         self.weights = weights
+        self._roles: dict[str, Role] = {}
+        """The role that each leaf had at first. A compiled step turns plain numbers into arrays."""
 
-    def _arrays_by_path(self) -> dict[str, Any]:
-        """Return the leaves of the pytree by their dotted paths, such as `params.Dense_0.kernel`."""
-        leaves = jax.tree_util.tree_leaves_with_path(self.weights)
-        return {
-            jax.tree_util.keystr(key_path, simple=True, separator=".") or "weights": jax.numpy.asarray(array)
-            for key_path, array in leaves
-        }
+    def _read_tree(self) -> Any:
+        return sys.modules["flax.nnx"].state(self.weights) if is_nnx_module(self.weights) else self.weights
+
+    def _list_leaves(self) -> list[Leaf]:
+        leaves = list_leaves(self._read_tree())
+        return [leaf._replace(role=self._roles.setdefault(leaf.name, leaf.role)) for leaf in leaves]
+
+    def _read_shared_arrays(self) -> dict[str, Any]:
+        shared = [leaf for leaf in self._list_leaves() if leaf.role is not Role.LOCAL]
+        if not shared:
+            raise ConfigError(
+                f"The {type(self.weights).__name__} that was passed as the weights contains no array of a model.",
+                f"Pass a pytree of arrays, such as a dict, {_WHOLE_STATE}.",
+            )
+        return {leaf.name: jax.numpy.asarray(leaf.value) for leaf in shared}
+
+    def warn_if_statistics_are_missing(self) -> None:
+        """Warn if the pytree has a normalization layer's parameters, but not its running statistics."""
+        if name := find_layer_without_statistics(self._list_leaves()):
+            _log.warning(
+                "The pytree has %s, but not the running statistics of that layer. The swarm's saved model lacks them, and "
+                "predicts wrongly without a site's own. To share them, pass %s.",
+                name,
+                _WHOLE_STATE,
+            )
 
     def get_weights(self) -> dict[str, Any]:
-        """Return copies of the weights as NumPy arrays, by name.
+        """Return copies of the model's arrays as NumPy arrays, by their dotted paths, such as `params.Dense_0.kernel`.
 
         Copies are needed because a training step may reuse the memory of the weights that it receives.
         """
-        return {name: np.array(array) for name, array in self._arrays_by_path().items()}
+        return {name: np.array(array) for name, array in self._read_shared_arrays().items()}
 
-    def set_weights(self, weights: Any) -> None:
-        """Replace the pytree with merged weights, keeping each array's dtype and devices.
+    def untrained(self) -> list[str]:
+        """Return the names of the arrays that no gradient changes, such as running statistics."""
+        weights = self.get_weights()
+        guessed = guess_untrained(weights)
+        roles = self._roles
+        return [
+            name for name in weights if roles[name] is Role.STATE or (roles[name] is Role.UNKNOWN and name in guessed)
+        ]
+
+    def set_weights(self, weights: Mapping[str, Any]) -> None:
+        """Replace the model's arrays with merged ones, keeping each array's dtype and devices.
 
         Args:
             weights: The merged arrays by name.
@@ -53,33 +93,91 @@ class JaxModel(LoopModel):
         Raises:
             SchemaMismatch: If an array is missing or has a different shape.
         """
-        current = self._arrays_by_path()
-        require_matching_shapes(current, weights)
-        merged = [
-            jax.device_put(np.array(weights[name], array.dtype).reshape(array.shape), array.sharding)
-            for name, array in current.items()
+        require_matching_shapes(self._read_shared_arrays(), weights)
+        values = [
+            _convert_like(weights[leaf.name], leaf.value) if leaf.name in weights else leaf.value
+            for leaf in self._list_leaves()
         ]
-        self.weights = jax.tree.unflatten(jax.tree.structure(self.weights), merged)
+        merged = jax.tree.unflatten(jax.tree.structure(self._read_tree()), values)
+        if is_nnx_module(self.weights):
+            sys.modules["flax.nnx"].update(self.weights, merged)
+        else:
+            self.weights = merged
+
+    def copy_for_evaluation(self) -> Any:
+        """Return the pytree, or a copy of an NNX module, so that its `eval()` does not outlast the evaluation."""
+        return sys.modules["flax.nnx"].clone(self.weights) if is_nnx_module(self.weights) else self.weights
+
+
+def _convert_like(merged: Any, leaf: Any) -> Any:
+    if type(leaf) in (bool, int, float):  # Equinox would train a setting, such as a dropout rate, that became an array.
+        number = type(leaf)(np.asarray(merged).item())
+        return leaf if np.isclose(number, leaf, rtol=1e-6, atol=0) else number
+    array = jax.numpy.asarray(leaf)
+    return jax.device_put(np.array(merged, array.dtype).reshape(array.shape), array.sharding)
+
+
+@simplify_user_facing_errors()
+def load_pytree(like: Tree, source: str | Path | Mapping[str, Any]) -> Tree:
+    """Load a swarm's model into a pytree, without a network.
+
+    Args:
+        like: A new model in the form that the callback received. It supplies the structure, the dtypes and the local
+            leaves, such as random keys. A Flax NNX module is updated in place.
+        source: An exported `.safetensors` file, a member's home directory, or the result of `load_weights`.
+
+    Returns:
+        A pytree like `like` with the swarm's arrays.
+
+    Raises:
+        SchemaMismatch: If the saved model and `like` have different arrays.
+        ContentUnavailable: If `source` has no model.
+
+    Example:
+        ```python
+        variables = load_pytree(model.init(key, x), "best.safetensors")
+        ```
+    """
+    weights = source if isinstance(source, Mapping) else load_weights(source, framework="numpy")
+    model = JaxModel(like)
+    leaves = model._list_leaves()
+    missing = [leaf.name for leaf in leaves if leaf.role is not Role.LOCAL and leaf.name not in weights]
+    unknown = sorted(weights.keys() - {leaf.name for leaf in leaves})
+    if missing or unknown:
+        sides = {"only `like` has": missing, "only the saved model has": unknown}
+        differences = "; ".join(f"{side} {', '.join(names):.200}" for side, names in sides.items() if names)
+        raise SchemaMismatch(
+            f"Cannot load the model into `like`: {differences}.",
+            "Pass the same pytree as to the callback. Arrays that the callback did not receive were not saved.",
+        )
+    model.warn_if_statistics_are_missing()
+    model.set_weights(weights)
+    loaded: Tree = model.weights
+    return loaded
 
 
 def save_initial_model(weights: Any, path: str | Path, *, method: str = "auto", **names: Any) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
 
     Args:
-        weights: The pytree of weights, in the structure that the members' training steps return.
+        weights: The model, in the form that the members pass to their callbacks.
         path: The file to write.
         method: The swarm's training method, `"auto"` or `"fedavg"`.
         **names: The `columns`, `classes` and `vocabulary` (a tokenizer, or words in order) that all members must have
             in common.
     """
-    model = JaxModel(weights) if require_general_method(method, "JAX").is_plain else AutoModel(JaxModel(weights))
-    write_weights(WeightsWithMetadata(model.get_weights(), **names), path)
+    adapter = JaxModel(weights)
+    adapter.warn_if_statistics_are_missing()
+    model = adapter if require_general_method(method, "JAX").is_plain else AutoModel(adapter)
+    write_weights(WeightsWithMetadata(model.get_weights(), **names), path, untrained=model.untrained())
 
 
 class SwarmCallback:
-    """A callback that merges a JAX pytree of weights with the swarm.
+    """A callback that merges a JAX model with the swarm.
 
-    Each method takes the current weights and returns the weights with which to continue.
+    Each method takes the current weights and returns the weights with which to continue. They may be any pytree, such as
+    Linen's variables, a `TrainState` or an Equinox module, or a Flax NNX module, which is updated in place. Random keys, an
+    optimizer's state and functions stay local.
 
     Args:
         manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
@@ -112,7 +210,7 @@ class SwarmCallback:
         require_callable("evaluate", evaluate)
         arguments: dict[str, Any] = {**options, "method": method}
         if evaluate is not None:
-            arguments["evaluate"] = lambda: evaluate(self._model.weights)
+            arguments["evaluate"] = lambda: evaluate(self._model.copy_for_evaluation())
         self.loop = TrainingLoop(manifest, self._model, **arguments)
         """The underlying `TrainingLoop`, which provides `stopped`, `history`, `result`, `progress` and `save`."""
 
@@ -128,6 +226,8 @@ class SwarmCallback:
         Raises:
             SwarmWaiting: If the swarm's model does not arrive within the timeout.
         """
+        self._model.weights = weights
+        self._model.warn_if_statistics_are_missing()
         return self._call_with_weights(weights, self.loop.on_train_begin)
 
     def on_batch_end(self, weights: Tree) -> Tree:

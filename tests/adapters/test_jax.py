@@ -37,7 +37,7 @@ def test_weights_round_trip_preserves_the_pytree_structure(tmp_path: Path) -> No
     model = JaxModel(state())
     model.set_weights({name: value * 2 for name, value in first.items()})
     assert jax.tree.structure(model.weights) == jax.tree.structure(state())
-    assert [float(each.sum()) for each in jax.tree.leaves(model.weights)] == [12, 6, 1]
+    assert [float(np.sum(each)) for each in jax.tree.leaves(model.weights)] == [12, 6, 1]
     with pytest.raises(SchemaMismatch, match="the tensor rate is missing"):
         model.set_weights({name: value for name, value in first.items() if name != "rate"})
 

@@ -20,6 +20,12 @@ from swarmp2p.ml.update_size import TensorRole, tensor_roles
 _FLAX_STATISTIC = re.compile(r"batch_stats|\.(mean|var)(\.value)?$")
 
 
+def guess_untrained(weights: Mapping[str, Any]) -> set[str]:
+    """Return the names of integers, of a scaler's tensors, and of running statistics with usual names."""
+    roles = tensor_roles(infer_weights_schema(weights))
+    return {name for name in weights if roles.get(name) is not TensorRole.TRAINED or _FLAX_STATISTIC.search(name)}
+
+
 class CarriedTensors:
     """The method's tensors in the model that a learner has loaded last.
 
@@ -69,7 +75,7 @@ class CarriedTensors:
     def add_to(self, weights: Mapping[str, Any], untrained: Collection[str] | None = None) -> WeightsWithMetadata:
         """Return a learner's `weights` with the method's tensors, and with a list of the tensors that get no momentum.
 
-        Those are the `untrained` ones. By default, they are a scaler's tensors and running statistics with usual names.
+        Those are the `untrained` ones. By default, they are those of `guess_untrained`.
         """
         described = WeightsWithMetadata(weights)
         optional = parse_json_string_list(described.metadata.get(OPTIONAL_TENSORS_METADATA_KEY, "")) or ()
@@ -77,10 +83,7 @@ class CarriedTensors:
         described.update(self.update_tensors())
         schema = infer_weights_schema(described)
         if untrained is None:
-            roles = tensor_roles(schema)
-            untrained = [
-                name for name in weights if roles.get(name) is not TensorRole.TRAINED or _FLAX_STATISTIC.search(name)
-            ]
+            untrained = guess_untrained(weights)
         marked = mark_tensors_non_trainable(schema, {*untrained, *self._initial})
         described.metadata[NON_TRAINABLE_METADATA_KEY] = marked.metadata[NON_TRAINABLE_METADATA_KEY]
         return described
