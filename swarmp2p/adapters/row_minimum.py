@@ -34,6 +34,11 @@ class RowMinimum:
         """The site's minimum and consent."""
         return find_site_minimum(self._has_consent)
 
+    @property
+    def is_reached(self) -> bool:
+        """Whether enough rows have been trained for the next update, so that no more need to be counted."""
+        return self._trained_rows is not None and self._trained_rows >= self.site.required
+
     def count_rows(self, rows: int | None) -> None:
         """Record that a batch of `rows` rows was trained. A batch of unknown size counts as large enough."""
         self._trained_rows = (self._trained_rows or 0) + (self.site.required if rows is None else rows)

@@ -1,6 +1,7 @@
 """Endless iteration over PyTorch batches whose dataset may grow or shrink between two batches."""
 
 import logging
+import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sized
 from itertools import chain, islice
@@ -22,6 +23,9 @@ from swarmp2p.adapters.torch_rows import find_length
 from swarmp2p.core.errors import ConfigError
 
 _log = logging.getLogger(__name__)
+
+GROWTH_FOR_NEW_SHUFFLE = 0.1
+"""The growth of a dataset at which a shuffled epoch ends early. Shuffling a million rows takes as long as many batches."""
 
 
 def cycle_batches(batches: Iterable[Any], earlier_batches: int = 0) -> Iterator[Any]:
@@ -122,10 +126,11 @@ class _ResizableEpochs:
         first_row = self._resume_at if self._resume_at + (self._loader.batch_size or 0) <= self._size else 0
         first_row = first_row or skipped_rows
         self._resume_at = 0
+        # Without shuffling, an epoch that restarted whenever the dataset grows might never reach the last rows.
+        max_size = self._size * (1 + GROWTH_FOR_NEW_SHUFFLE) if is_shuffled else math.inf
         for count, batch in enumerate(self._iterate_from(first_row), 1):
             yield batch
-            # Without shuffling, an epoch that restarted whenever the size changes might never reach the last rows.
-            if len(dataset) < self._size or (len(dataset) > self._size and is_shuffled):
+            if not self._size <= len(dataset) <= max_size:
                 if type(self._sampler) is SequentialSampler and self._loader.batch_size:
                     self._resume_at = first_row + count * self._loader.batch_size
                 return

@@ -105,6 +105,7 @@ class TorchLearner(TorchModel):
         self.privacy_budget = privacy
         if privacy is not None:
             batches = self._make_private(privacy, optimizer, batches)
+        self._epochs = batches
         self._batches = cycle_batches(batches)
         self._modes = TrainingModes(model)
         self._has_trained = False
@@ -244,14 +245,21 @@ class TorchLearner(TorchModel):
         """
         self._modes.enter_training()
         self.before_training()
+        if self._is_dataset_emptied():
+            return PartialTrainingResult(0)
         steps = 0
         while steps < interval:
             self._remaining_batches = interval - steps
-            if self._is_dataset_emptied():
+            try:
+                batch = next(self._batches)
+            except Exception:  # Counting the rows before every batch would take longer than a small model's step.
+                if not self._is_dataset_emptied():
+                    raise
+                self._batches = cycle_batches(self._epochs)
                 return PartialTrainingResult(steps)
-            batch = next(self._batches)
             self._has_trained = True
-            self._row_minimum.count_rows(count_batch_rows(self._loader, batch))
+            if not self._row_minimum.is_reached:
+                self._row_minimum.count_rows(count_batch_rows(self._loader, batch))
             self.by_method.train_batch(partial(self._step, *(batch if isinstance(batch, tuple | list) else (batch,))))
             if self._private_training is not None:
                 self._private_training.require_private()
@@ -274,14 +282,12 @@ class TorchLearner(TorchModel):
             return None
         with self.evaluating():
             metrics = self._evaluate()
-            if not (isinstance(self.by_method, Ditto) and isinstance(metrics, Mapping)):
-                return metrics
-            cases, metrics = extract_per_case_results(metrics), dict(metrics)
-            with self.personal():
-                metrics |= {
-                    f"{PERSONALIZED_MODEL_METRIC_PREFIX}{name}": value for name, value in self._evaluate().items()
-                }
-            return metrics if cases is None else cases.with_metrics(metrics)
+        if not (isinstance(self.by_method, Ditto) and isinstance(metrics, Mapping)):
+            return metrics
+        cases, metrics = extract_per_case_results(metrics), dict(metrics)
+        with self.personal(), self.evaluating():
+            metrics |= {f"{PERSONALIZED_MODEL_METRIC_PREFIX}{name}": value for name, value in self._evaluate().items()}
+        return metrics if cases is None else cases.with_metrics(metrics)
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:

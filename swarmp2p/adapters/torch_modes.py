@@ -1,9 +1,14 @@
-"""The training and evaluation modes of a PyTorch model's submodules."""
+"""The training and evaluation modes of a PyTorch model's submodules, and the buffers that training mode updates."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
+import torch
+from torch import Tensor
 from torch.nn import Module
+
+MAX_COUNTER_VALUES = 65_536
+"""The size above which a buffer of integers is taken for quantized weights or a mask, which are not worth a copy."""
 
 
 class TrainingModes:
@@ -44,6 +49,37 @@ def preserving_modes(model: Module) -> Iterator[None]:
         yield
     finally:
         _set_modes(modes)
+
+
+@contextmanager
+def preserving_buffers(model: Module) -> Iterator[None]:
+    """Restore the saved buffers at the end of the block, so that running statistics learn nothing from its data."""
+    saved = [
+        (layer, name, buffer, buffer.detach().clone())
+        for layer in model.modules()
+        for name, buffer in layer.named_buffers(recurse=False, remove_duplicate=False)
+        if name not in layer._non_persistent_buffers_set and _may_follow_data(buffer)
+    ]
+    try:
+        yield
+    finally:
+        for layer, name, buffer, values in saved:
+            current = layer._buffers.get(name)
+            if current is None or (current.shape, current.device, current.dtype) != (
+                values.shape,
+                values.device,
+                values.dtype,
+            ):
+                continue  # The block has rebuilt a cache, or moved the model.
+            layer._buffers[name] = buffer  # Some layers assign a new tensor instead of updating theirs.
+            if not torch.equal(buffer, values):
+                buffer.data.copy_(values)
+
+
+def _may_follow_data(buffer: Tensor) -> bool:
+    is_plain = type(buffer) is Tensor and buffer.layout is torch.strided and not (buffer.is_meta or buffer.is_quantized)
+    is_continuous = (buffer.is_floating_point() or buffer.is_complex()) and buffer.element_size() > 1
+    return is_plain and (is_continuous or (not buffer.is_floating_point() and buffer.numel() <= MAX_COUNTER_VALUES))
 
 
 def _modules_kept_in_evaluation_mode(model: Module) -> set[Module]:

@@ -1,11 +1,12 @@
-"""The number of rows that a PyTorch loader can reach, which is a member's default weight."""
+"""The number of rows that a PyTorch loader can reach, which is a member's default weight.
 
-import copy
+PyTorch's samplers and plain lists state their rows. Any other sampler is only asked for its attributes, because drawing
+from it could take as long as an epoch, and could change what it draws next.
+"""
+
 import logging
-import random
-from collections.abc import Iterable, Iterator, Mapping, Sized
-from contextlib import contextmanager, suppress
-from itertools import islice
+from collections.abc import Mapping, Sequence, Sized
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -22,13 +23,11 @@ from torch.utils.data import (
 )
 
 from swarmp2p.adapters.torch_distributed import world_size
-from swarmp2p.adapters.torch_wrappers import inherits
+from swarmp2p.adapters.torch_wrappers import inherits, unwrap_loader
 from swarmp2p.core.errors import ConfigError
 
 _log = logging.getLogger(__name__)
 
-MAX_DRAWS_PER_ROW = 10
-"""The draws after which an unknown sampler has shown its rows. A uniform one has then missed one row in 20,000."""
 _KNOWN_SAMPLER_PACKAGES = ("torch", "accelerate", "lightning", "pytorch_lightning")
 
 
@@ -38,6 +37,8 @@ class RowCounter:
     def __init__(self, *, warns: bool = True) -> None:
         self._version: object = None
         self._rows = 0
+        self.is_exact = True
+        """Whether the sampler has stated the latest count, which is otherwise the dataset's length."""
         self._has_warned = not warns
 
     def count(self, loader: Any, dataset: Any = None) -> int:
@@ -50,6 +51,7 @@ class RowCounter:
         Raises:
             ConfigError: If the dataset has no length.
         """
+        loader = unwrap_loader(loader)
         own_dataset: Any = getattr(loader, "dataset", None)
         draws_rows = isinstance(loader, DataLoader) and not isinstance(own_dataset, IterableDataset)
         size = _measure(own_dataset if draws_rows or dataset is None else dataset)
@@ -59,8 +61,9 @@ class RowCounter:
         listed = getattr(sampler, "indices", getattr(sampler, "weights", sampler))
         version = size, id(listed), find_length(listed)
         if version != self._version:
-            rows = _count_reachable_rows(sampler, own_dataset, size)
-            if rows is None:
+            rows = _count_reachable_rows(sampler, size)
+            self.is_exact = rows is not None
+            if rows is None and _count_draws(loader) != size:
                 self._ask_for_weight(sampler, size)
             self._rows = size if rows is None else min(rows, size)
             self._version = version
@@ -85,13 +88,19 @@ class KnownRows:
 
     def count(self, loader: Any) -> int | None:
         """Return the number of rows that `loader` can draw, or None if the items of its dataset may be whole batches."""
+        loader = unwrap_loader(loader)
         if not _collates_rows(loader) or isinstance(loader.dataset, IterableDataset):
             return None
-        return None if find_length(loader.dataset) is None else self._counter.count(loader)
+        if find_length(loader.dataset) is None:
+            return None
+        rows = self._counter.count(loader)
+        # A sampler that does not state its rows may have no more of them than it draws in an epoch.
+        return rows if self._counter.is_exact else min(rows, _count_draws(loader) or rows)
 
 
 def count_batch_rows(loader: Any, batch: Any) -> int | None:
     """Return the number of rows in a batch that `loader` has yielded, or None if that cannot be told."""
+    loader = unwrap_loader(loader)
     length = _find_leading_length(batch)
     if not _collates_rows(loader):
         return length if isinstance(loader, Sized) and not isinstance(loader, DataLoader) else None
@@ -148,61 +157,48 @@ def _find_sampler(loader: DataLoader[Any]) -> Any:
             return sampler
 
 
-def _count_reachable_rows(sampler: Any, dataset: Any, size: int) -> int | None:
+def _count_reachable_rows(sampler: Any, size: int) -> int | None:
+    """Return the number of distinct rows that a sampler states, or None if it does not."""
     if _is_known(sampler, SequentialSampler, RandomSampler):
         return len(sampler.data_source)
     if _is_known(sampler, SubsetRandomSampler):
-        return len({*_to_rows(sampler.indices)})
+        return _count_distinct_rows(sampler.indices)
     if _is_known(sampler, WeightedRandomSampler):
         return int(torch.as_tensor(sampler.weights, device="cpu").count_nonzero())
     if _is_known(sampler, DistributedSampler):  # Some programs use it to deal one dataset to several sites.
         return len(sampler.dataset) if sampler.num_replicas == world_size() else len(sampler) * world_size()
-    try:
-        rows = _observe_rows(sampler, dataset, size)
-    except Exception as error:  # The sampler is the user's code, and may not allow a copy.
-        _log.debug("Cannot observe the sampler", exc_info=error)
+    rows = _count_distinct_rows(sampler if isinstance(sampler, torch.Tensor) else getattr(sampler, "indices", sampler))
+    # On several ranks, it may list only this rank's part.
+    return rows if rows == size or world_size() == 1 else None
+
+
+def _count_distinct_rows(listed: Any) -> int | None:
+    """Return the number of distinct rows in a list of indices or of batches, or None if `listed` is no such list."""
+    if isinstance(listed, range):
+        return len(listed)
+    items = listed.tolist() if isinstance(listed, torch.Tensor | np.ndarray) else listed
+    if not isinstance(items, Sequence):
         return None
-    # On several ranks, it may draw only this rank's part.
-    return rows if rows == size or (rows and world_size() == 1) else None
-
-
-def _observe_rows(sampler: Any, dataset: Sized, size: int) -> int:
-    """Draw from a copy of an unknown sampler, without loading any data, and count the distinct rows."""
-    if iter(sampler) is sampler:
-        raise TypeError("Drawing from an iterator would use it up.")
-    twin = copy.deepcopy(sampler, {id(dataset): dataset})
-    seen: set[object] = set()
-    remaining = MAX_DRAWS_PER_ROW * size
-    with _preserving_random_state():
-        while remaining and len(seen) < size:
-            before = remaining
-            for row in islice(_to_rows(twin), remaining):
-                seen.add(row)
-                remaining -= 1
-                if len(seen) == size:
-                    break
-            if remaining == before:
-                break
-    return len(seen)
-
-
-def _to_rows(drawn: Iterable[Any]) -> Iterator[object]:
-    """Yield the rows among a sampler's items, which may be batches or tensors."""
-    for item in drawn.tolist() if hasattr(drawn, "tolist") else drawn:
+    if not items or isinstance(items[0], int | str | tuple):
+        with suppress(TypeError):
+            return len(set(items))
+    rows = set()
+    for item in items:
         value = item.tolist() if hasattr(item, "tolist") else item
-        if isinstance(value, list | range):
-            yield from _to_rows(value)
-        else:
-            yield value
+        try:
+            rows.update(value if isinstance(value, list | range) else [value])
+        except TypeError:  # The dataset takes other keys than indices.
+            return None
+    return len(rows)
 
 
-@contextmanager
-def _preserving_random_state() -> Iterator[None]:
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()
-    try:
-        with torch.random.fork_rng(devices=()):
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
+def _count_draws(loader: DataLoader[Any]) -> int | None:
+    """Return the number of rows that a loader's sampler says it draws in an epoch, on all ranks together."""
+    sampler = _find_sampler(loader)
+    draws = find_length(sampler)
+    if sampler is loader.batch_sampler:
+        batch_size = getattr(sampler, "batch_size", None)
+        draws = getattr(sampler, "num_samples", draws * batch_size if draws and isinstance(batch_size, int) else None)
+    if not isinstance(draws, int):
+        return None
+    return draws if draws == find_length(loader.dataset) else draws * world_size()

@@ -112,6 +112,8 @@ class BaseTrainerSwarmCallback:
         self._method = require_general_method(method, type(self).__name__)
         self._default_weight: _RowsInUse | None = None
         self._known_rows = KnownRows()
+        self._data: tuple[Any, Any] = None, None
+        """The trainer's current loader and dataset."""
         self._loop: TrainingLoop | None = None
         self._unstarted_loop = UnstartedLoop()
         self._replicas: DataParallelReplicaGroup | None = None
@@ -150,6 +152,7 @@ class BaseTrainerSwarmCallback:
         if interrupted is not None:  # An error or Ctrl-C interrupted the last run, and not every trainer reports that.
             interrupted.close()
         options = dict(self._options)
+        self._data = loader, dataset
         if (metric := self._metric) is not None:
             options["evaluate"] = lambda: self._metrics_to_report(measure(), metric)
         if options.get("weight") is None:
@@ -173,7 +176,7 @@ class BaseTrainerSwarmCallback:
         def enter() -> bool:
             self._loop = TrainingLoop(self._manifest, loop_model, **options)
             self._loop.end_when(shutdown_requested)
-            self._count_site_rows(loader)
+            self._count_rows()
             if self._access.uses_tickets:  # The peer then refuses a swarm that requires a budget, before it enrolls.
                 self._loop._learner.privacy_budget = None
             return self._loop.__enter__().stopped
@@ -186,7 +189,16 @@ class BaseTrainerSwarmCallback:
         _active_callback_thread_local.open = self
         return stopped
 
-    def _count_site_rows(self, loader: Any) -> None:
+    def _may_send_update(self) -> bool:
+        """Return whether the step that is about to be counted may be an interval's last one."""
+        learner = self.loop._learner
+        return not learner.is_training or self.loop._interval_batches + 1 >= learner.interval
+
+    def _count_rows(self) -> None:
+        """Update the weight and the site's rows. That can take a pass over a sampler's list, so it is not done per step."""
+        loader, dataset = self._data
+        if self._default_weight is not None:
+            self._default_weight.update(loader, dataset)
         if world_size() == 1 and (rows := self._known_rows.count(loader)) is not None:  # A rank may see only its part.
             self.loop._learner.site_rows = rows
 
@@ -199,11 +211,11 @@ class BaseTrainerSwarmCallback:
         """Count an optimizer step on `dataset`, merge the weights with the swarm after every `sync_interval` steps, and
         return whether the swarm has stopped.
         """
-        if self._default_weight is not None:
-            self._default_weight.update(loader, dataset)
+        self._data = loader, dataset
 
         def merge() -> bool:
-            self._count_site_rows(loader)
+            if self._may_send_update():
+                self._count_rows()
             try:
                 self.loop.on_batch_end()
             except SwarmWaiting as error:  # A late merge is loaded when it arrives.
@@ -228,6 +240,7 @@ class BaseTrainerSwarmCallback:
         """End local training and close the underlying `TrainingLoop`. Further calls do nothing."""
 
         def leave() -> bool:
+            self._count_rows()
             try:
                 self.loop.__exit__(None, None, None)
             except SwarmWaiting as error:

@@ -36,7 +36,7 @@ from swarmp2p.adapters.torch_distributed import (
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 from swarmp2p.adapters.torch_frozen import describe_frozen_base, fingerprint_tensors
 from swarmp2p.adapters.torch_labels import find_dataset_classes, find_output_weight
-from swarmp2p.adapters.torch_modes import preserving_modes
+from swarmp2p.adapters.torch_modes import preserving_buffers, preserving_modes
 from swarmp2p.adapters.torch_names import TensorNames, tensors_by_shared_name, to_shared_name
 from swarmp2p.adapters.torch_non_iid_methods import TRAINING_METHOD_CLASSES, FedAvg, find_local_tensors
 from swarmp2p.adapters.torch_optimizers import reset_optimizers
@@ -483,10 +483,14 @@ class TorchModel:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """Put the model in evaluation mode for the duration of the block, and then restore every submodule's mode."""
+        """Put the model in evaluation mode for the duration of the block, and then restore its modes and its buffers."""
         # With a privacy budget, the gradients of an evaluation would be mistaken for those of the next step.
         allows_gradients = torch.is_grad_enabled() and not self._keeps_buffers
-        with preserving_modes(self._module_with_wrappers), torch.set_grad_enabled(allows_gradients):
+        with (
+            preserving_modes(self._module_with_wrappers),
+            preserving_buffers(self._module),
+            torch.set_grad_enabled(allows_gradients),
+        ):
             with suppress(NotImplementedError):  # A module from `torch.export` has no modes.
                 self._module_with_wrappers.eval()
             yield

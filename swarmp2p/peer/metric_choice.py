@@ -17,6 +17,7 @@ from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.scoring import preserving_weights
 
 _log = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ def preview_evaluation(learner: Learner) -> Any:
     capabilities = LearnerCapabilities(learner)
     if capabilities.has_stateful_evaluation:
         return None
-    with (capabilities.evaluating or nullcontext)():
+    with preserving_weights(learner), (capabilities.evaluating or nullcontext)():
         return try_evaluation(learner.evaluate)
 
 

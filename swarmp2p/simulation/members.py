@@ -57,6 +57,7 @@ from swarmp2p.peer.state.model_files import detect_weights_form
 from swarmp2p.peer.training.agreed_epsilon import require_private_learner, require_spending_within
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TensorChecksums, TrainingPlan
 from swarmp2p.peer.training.model_ownership import SHARED_MODEL_WARNING, LocalStateOwners, may_hide_shared_model
+from swarmp2p.peer.training.scoring import may_have_changed_weights
 from swarmp2p.peer.training.shared_weights import checksum_tensors
 from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.simulation.data import (
@@ -281,6 +282,8 @@ class SimulatedMember:
         """Load any model into the learner and evaluate it, also with `evaluator` if one is given."""
         self.load(learner, model, terms)
         local_metrics = parse_metrics(local := learner.evaluate(), self.warn)
+        if may_have_changed_weights(learner, local):
+            self.load(learner, model, terms)
         global_metrics = parse_metrics(overall := evaluator and evaluator(learner), self.warn)
         return MemberModelEvaluation(
             local_metrics,

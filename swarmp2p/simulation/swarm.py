@@ -24,6 +24,7 @@ from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.metric_choice import list_metric_names, preview_evaluation
 from swarmp2p.peer.options import parse_integer_option, require_known_keywords
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.scoring import preserving_weights
 from swarmp2p.simulation.baselines import add_baselines_to_history, prepare_plain_training_for_baselines
 from swarmp2p.simulation.best_model import BestModelSelector
 from swarmp2p.simulation.data import MergedModelSequence
@@ -350,11 +351,11 @@ def _stop_on_interrupt(history: History, rounds: int) -> Iterator[None]:
 
 
 def _isolate_evaluator_side_effects(evaluate: ModelEvaluator, seed: int) -> ModelEvaluator:
-    """Wrap an evaluator so that its random draws and model mode do not affect the member whose learner it uses."""
+    """Wrap an evaluator so that neither its random draws nor its changes to the model affect the member that it scores."""
     rng = IsolatedRng(seed)
 
     def isolated(learner: Any) -> Any:
-        with rng.activate(), (LearnerCapabilities(learner).evaluating or nullcontext)():
+        with rng.activate(), preserving_weights(learner), (LearnerCapabilities(learner).evaluating or nullcontext)():
             return evaluate(learner.__wrapped__ if isinstance(learner, AutoLearner) else learner)
 
     return isolated

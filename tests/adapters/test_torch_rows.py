@@ -4,6 +4,8 @@ import random
 
 import pytest
 import torch
+from lightning.fabric import Fabric
+from opacus.utils.uniform_sampler import UniformWithReplacementSampler
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -14,7 +16,7 @@ from torch.utils.data import (
 )
 
 from swarmp2p import ConfigError, TorchLearner
-from swarmp2p.adapters.torch_rows import RowCounter
+from swarmp2p.adapters.torch_rows import KnownRows, RowCounter
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 
 ROWS = list(range(100))
@@ -29,8 +31,26 @@ class EvenRows:
 
 
 class FirstRows(RandomSampler):
+    indices = range(7)
+
     def __iter__(self):
-        return iter(range(7))
+        return iter(self.indices)
+
+
+class Uniform:
+    """A sampler that counts its passes, also those of its copies."""
+
+    passes = 0
+
+    def __init__(self, rows):
+        self._rows = rows
+
+    def __iter__(self):
+        Uniform.passes += 1
+        return iter(torch.randint(len(self), (len(self),)).tolist())
+
+    def __len__(self):
+        return len(self._rows)
 
 
 @pytest.mark.parametrize(
@@ -45,7 +65,9 @@ class FirstRows(RandomSampler):
         ({"sampler": WeightedRandomSampler([1] * 30 + [0] * 70, 1000)}, 30),
         ({"sampler": DistributedSampler(ROWS, num_replicas=4, rank=1)}, 25),
         ({"sampler": [3, 4, 5]}, 3),
-        ({"sampler": EvenRows()}, 10),
+        ({"sampler": Uniform(ROWS)}, 100),
+        ({"sampler": torch.tensor([3, 3, 5])}, 2),
+        ({"batch_sampler": UniformWithReplacementSampler(num_samples=100, sample_rate=0.1)}, 100),
         ({"sampler": FirstRows(ROWS)}, 7),
         ({"batch_sampler": BatchSampler(SubsetRandomSampler(range(13)), 4, drop_last=False)}, 13),
         ({"batch_sampler": [[1, 2], [2, 3]]}, 3),
@@ -69,12 +91,42 @@ def test_the_weight_follows_a_sampler_that_grows():
     assert learner.weight == 3
 
 
-def test_a_sampler_that_cannot_be_observed_is_left_whole_and_asks_for_a_weight(caplog):
+def test_a_sampler_that_states_no_rows_is_left_whole_and_asks_for_a_weight(caplog):
     loader = DataLoader(ROWS, sampler=iter(range(3)))
     counter = RowCounter()
     assert counter.count(loader) == counter.count(loader) == 100
     assert len(list(loader)) == 3
     assert ["weight=" in message for message in caplog.messages] == [True]
+
+
+def test_an_unknown_sampler_with_short_epochs_stays_below_the_minimum():
+    assert KnownRows().count(DataLoader(ROWS, 4, sampler=EvenRows())) == 8
+
+
+def test_a_wrapped_loader_has_the_rows_of_its_sampler():
+    loader = Fabric(accelerator="cpu", devices=1).setup_dataloaders(
+        DataLoader(ROWS, sampler=SubsetRandomSampler(range(7)))
+    )
+    assert RowCounter().count(loader) == KnownRows().count(loader) == 7
+
+
+def test_a_growing_dataset_does_not_make_the_learner_draw_from_its_sampler(monkeypatch):
+    monkeypatch.setattr(Uniform, "passes", 0)
+    rows = list(range(1000))
+    learner = TorchLearner(torch.nn.Linear(1, 1), DataLoader(rows, 32, sampler=Uniform(rows)), lambda _: rows.append(0))
+    learner.train(20)
+    assert (learner.weight, learner.report_rows().rows, Uniform.passes) == (1020, 1020, 1)
+
+
+@pytest.mark.parametrize(("added", "shuffles"), [(100, 1), (101, 2)])
+def test_a_growing_dataset_is_shuffled_again_once_it_has_gained_a_tenth(monkeypatch, added, shuffles):
+    sizes = []
+    shuffle = RandomSampler.__iter__
+    monkeypatch.setattr(RandomSampler, "__iter__", lambda sampler: sizes.append(len(sampler)) or shuffle(sampler))
+    rows = list(range(1000))
+    learner = TorchLearner(torch.nn.Linear(1, 1), DataLoader(rows, 4, shuffle=True), lambda _: rows.append(0))
+    learner.train(added + 1)
+    assert len(sizes) == shuffles
 
 
 def test_batches_without_a_dataset_need_a_weight():

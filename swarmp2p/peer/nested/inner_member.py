@@ -41,6 +41,7 @@ from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.state.model_files import ScratchFiles, load_into_learner, require_matching_learner
 from swarmp2p.peer.status.status_text import LogReminderSchedule
+from swarmp2p.peer.training.scoring import may_have_changed_weights
 from swarmp2p.peer.votes.completion import EXIT_GRACE_PERIOD
 
 OUTER_MEMBERSHIP_STATE_TOPIC, FINAL_MODEL_TOPIC = "seat", "last"
@@ -520,6 +521,8 @@ class NestedSwarmCoordinator:
                 try:
                     load_into_learner(learner_thread, learner, path, schema, scratch)
                     returned = learner.evaluate() if validate else None
+                    if may_have_changed_weights(learner, returned):
+                        load_into_learner(learner_thread, learner, path, schema, scratch)
                     require_named_result(returned, ctx.manifest.metric)
                     return parse_metrics(returned, ctx.manifest.metric.name, learner_thread.warn)
                 finally:

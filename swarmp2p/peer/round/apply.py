@@ -51,6 +51,7 @@ from swarmp2p.peer.state.model_files import (
     save_learner_weights,
 )
 from swarmp2p.peer.status.score_warnings import MERGES_BEFORE_LOCAL_MODEL_EVALUATION, warn_if_merged_model_much_worse
+from swarmp2p.peer.training.scoring import may_have_changed_weights
 
 MAX_TRAINING_PROGRESS_DURING_MERGE = 0.5
 """The fraction of an interval that may be trained before the merged model is known.
@@ -311,14 +312,9 @@ class ModelLoader:
                 try:
                     if saves_local_model:
                         self._save_local_model(learner, schema)
-                    metric_spec = ctx.manifest.metric
-                    local_metric = (
-                        parse_metrics(learner.evaluate(), metric_spec.name, ctx.site.learner.warn).get(metric_spec.name)
-                        if compare
-                        else None
+                    metric = self._load_and_evaluate(
+                        learner, digest, schema, scratch, mixes, validate=validate, compare=compare
                     )
-                    metric = self._load_and_evaluate(learner, digest, schema, scratch, mixes, validate=validate)
-                    warn_if_merged_model_much_worse(local_metric, metric, metric_spec)
                     if rebase is not None:
                         ctx.site.learner.state.on_batches_rebased(digest)
                     return metric
@@ -385,12 +381,13 @@ class ModelLoader:
         mixes: Sequence[WeightMixingStep],
         *,
         validate: bool,
+        compare: bool,
     ) -> float | None:
         """Load the global model `digest` into the learner and return its validation metric. Call this in the
         learner's thread.
 
         Training then continues from the result of applying `mixes`, each of which blends in other weights, to that
-        model in order.
+        model in order. With `compare`, the learner's own weights are scored first, to warn of a far worse merged model.
         """
         state = self._ctx.site.learner
         head = self._ctx.content.path(digest)
@@ -400,21 +397,28 @@ class ModelLoader:
         if any(other is None for _, other in mixes):
             save_learner_weights(learner, local_weights, schema)
         reported = self._ctx.manifest.metric.name
+        local_metric = parse_metrics(learner.evaluate(), reported, state.warn).get(reported) if compare else None
 
         def load(model: Path) -> None:
             load_into_learner(state, learner, model, schema, scratch)
 
+        must_load_again = False
+
         def score(model: Digest, path: Path) -> float | None:
+            nonlocal must_load_again
             load(path)
             returned = None
             personal = self._ctx.scored_personal_weights
             if validate:
                 with personal.loaded(model, state.capabilities, scratch.new_path):
                     returned = learner.evaluate()
+            checked = returned
             if self._ctx.manifest.metric.named_only:  # A bare number is refused before any training.
                 is_first = not (validate or self._has_previewed_evaluation)
                 self._has_previewed_evaluation = True
-                require_named_result(preview_evaluation(learner) if is_first else returned, self._ctx.manifest.metric)
+                checked = preview_evaluation(learner) if is_first else returned
+                require_named_result(checked, self._ctx.manifest.metric)
+            must_load_again = may_have_changed_weights(learner, checked)
             state.metrics = parse_metrics(returned, reported, state.warn)
             state.cases = extract_test_predictions(returned)
             state.case_scores = extract_case_scores(returned)
@@ -425,10 +429,11 @@ class ModelLoader:
 
         # The reported metric is that of the head itself, regardless of the weights from which training continues.
         metric = self._score_for_vote(digest, head, score, scratch) if validate else score(digest, head)
+        warn_if_merged_model_much_worse(local_metric, metric, self._ctx.manifest.metric)
         for mix, other in mixes:
             mix(other or local_weights, head, mixed := scratch.new_path())
             head = mixed
-        if mixes:
+        if mixes or must_load_again:
             load(head)
         if state.capabilities.should_change_weights and not self._ctx.is_nested:
             self._ctx.unchanged_training.on_loaded(head, schema)

@@ -79,10 +79,12 @@ class UpdateSizeCheck:
         def score() -> float | None:
             return parse_metrics(learner.evaluate(), metric.name, thread.warn).get(metric.name)
 
-        if thread.capabilities.has_stateful_evaluation or (trained_score := score()) is None:
+        if thread.capabilities.has_stateful_evaluation:
             return False
-        save_learner_weights(learner, trained := scratch.new_path(), schema)
+        save_learner_weights(learner, trained := scratch.new_path(), schema)  # Scoring may change them.
         try:
+            if (trained_score := score()) is None:
+                return False
             load_into_learner(thread, learner, self._ctx.content.path(self._base), schema, scratch)
             base_score = score()
         finally:
