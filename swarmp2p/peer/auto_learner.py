@@ -31,7 +31,7 @@ class GeneralMethods:
         self.has_open_method = False
 
     def _create_auto_method(self) -> CarriedTensors:
-        return CarriedTensors()
+        return CarriedTensors(needs_floor=True)
 
     def _add_method_tensors(self, weights: Any, untrained: Collection[str] | None = None) -> Any:
         return weights if self._carried is None else self._carried.add_to(weights, untrained)
@@ -152,7 +152,8 @@ class AutoLearner(AutoModel):
 
     Args:
         learner: Any `Learner`. Its `weight` should be its number of training rows. If it has tensors that change
-            without gradients, such as running statistics, its method `untrained()` should return their names.
+            without gradients, such as running statistics, its method `untrained()` may return their names, which
+            are then only averaged.
 
     Raises:
         ConfigError: If `learner` is invalid, shares statistics, or takes `method="auto"` itself.

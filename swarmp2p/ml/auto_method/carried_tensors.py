@@ -12,7 +12,7 @@ import numpy as np
 from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
 from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_non_trainable, parse_json_string_list
 from swarmp2p.ml.merge.floats import TensorElementArray
-from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, BUDGET_TENSOR, MOMENTUM_TENSOR
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, BUDGET_TENSOR, FLOOR_METADATA_KEY, MOMENTUM_TENSOR
 from swarmp2p.ml.merge.tensors import infer_weights_schema
 from swarmp2p.ml.merge.weights_description import OPTIONAL_TENSORS_METADATA_KEY, WeightsWithMetadata
 from swarmp2p.ml.update_size import TensorRole, tensor_roles
@@ -34,10 +34,20 @@ class CarriedTensors:
     Args:
         extra: The initial values of further tensors.
         has_momentum: Whether the learner's optimizer has a momentum of its own, or might have.
+        needs_floor: Whether the learner may have running statistics that it does not list as untrained.
     """
 
-    def __init__(self, extra: Mapping[str, TensorElementArray] | None = None, *, has_momentum: bool = True) -> None:
+    _needs_floor = False  # A stored pickle may lack this attribute.
+
+    def __init__(
+        self,
+        extra: Mapping[str, TensorElementArray] | None = None,
+        *,
+        has_momentum: bool = True,
+        needs_floor: bool = False,
+    ) -> None:
         self.has_momentum = has_momentum
+        self._needs_floor = needs_floor
         self._initial: dict[str, TensorElementArray] = {
             MOMENTUM_TENSOR: np.zeros(1, np.float32),
             BUDGET_TENSOR: np.array(MomentumBudget(0, 0), np.int64),
@@ -86,4 +96,6 @@ class CarriedTensors:
             untrained = guess_untrained(weights)
         marked = mark_tensors_non_trainable(schema, {*untrained, *self._initial})
         described.metadata[NON_TRAINABLE_METADATA_KEY] = marked.metadata[NON_TRAINABLE_METADATA_KEY]
+        if self._needs_floor:
+            described.metadata[FLOOR_METADATA_KEY] = "1"
         return described

@@ -9,6 +9,7 @@ federated learning via stage-wise relaxed initialization", 2023. It needs no tra
 import math
 from pathlib import Path
 
+from swarmp2p.ml.auto_method.floor import find_floors
 from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, blend_model_files
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
@@ -29,12 +30,19 @@ def corrects_drift(apply_rule: MergedModelAdoptionRule, rule: Rule) -> bool:
 def correct_drift(merged: Path, trained: Path, start: Path, out: Path) -> None:
     """Write the weights `start` with the offset of a member whose weights `trained` have led to the model `merged`."""
     own = memory_map_model_file(trained)
-    norms = measure_update(own, memory_map_model_file(merged))
+    model = memory_map_model_file(merged)
+    norms = measure_update(own, model)
     drift = norms.get(TensorRole.TRAINED, UpdateNorms(0.0, 0.0))
     share = 0.0
     if 0 < drift.change < math.inf:
         share = CORRECTED_SHARE * min(1.0, MAX_RELATIVE_DRIFT * drift.model / drift.change) ** 3
     untrained = non_trainable_tensor_names(own.schema)
     blend_model_files(
-        out, lambda x, y, z: y + (z - x) * share if share else y.copy(), trained, start, merged, unmixed=untrained
+        out,
+        lambda x, y, z: y + (z - x) * share if share else y.copy(),
+        trained,
+        start,
+        merged,
+        unmixed=untrained,
+        floors=find_floors(model),
     )

@@ -6,10 +6,11 @@ from typing import IO
 
 from swarmp2p.core.tensor_schema import ModelFileSchema, TensorHeaderEntry, canonical_model_file_schema
 from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
-from swarmp2p.ml.merge.buffers import mark_tensors_non_trainable, non_trainable_tensor_names
+from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_non_trainable, non_trainable_tensor_names
 from swarmp2p.ml.merge.method_tensors import (
     AUTO_TENSORS,
     BUDGET_TENSOR,
+    FLOOR_METADATA_KEY,
     has_earlier_auto,
     uses_auto,
     without_method_tensors,
@@ -30,8 +31,9 @@ def add_method_tensors(model: Path, like: ModelFileSchema, out: Path, untrained:
     if uses_auto(schema) and not is_outdated:
         return model
     tensors = schema.by_name() | {each.name: each for each in like.tensors if each.name in AUTO_TENSORS}
+    floor = {key: text for key, text in like.metadata.items() if key == FLOOR_METADATA_KEY}
     target = canonical_model_file_schema(
-        ((each.name, each.dtype, each.shape) for each in tensors.values()), schema.metadata
+        ((each.name, each.dtype, each.shape) for each in tensors.values()), {**schema.metadata, **floor}
     )
 
     def write_zeros(file: IO[bytes], tensor: TensorHeaderEntry) -> bool:
@@ -63,13 +65,20 @@ def match_method(model: Path, like: ModelFileSchema, out: Path, untrained: Colle
 
 
 def match_recipe_version(model: Path, like: ModelFileSchema, out: Path) -> Path:
-    """Return `model`, or its copy `out` in the layout `like` if that only lacks some or all tensors of `auto`.
+    """Return `model`, or its copy `out` in the layout `like` if that only lacks some or all tensors of `auto`, or treats
+    other tensors as running statistics.
 
     A founder's program may write its initial model at every start, and its swarm keeps the method that it was founded with.
     """
-    own = {(each.name, each.dtype, each.shape) for each in read_schema(model).tensors}
+    schema = read_schema(model)
+    own = {(each.name, each.dtype, each.shape) for each in schema.tensors}
     earlier = {(each.name, each.dtype, each.shape) for each in like.tensors}
-    if not (earlier < own and {name for name, _, _ in own - earlier} <= AUTO_TENSORS):
+    if own == earlier:
+        other_keys = {key for key, _ in schema.metadata.items() ^ like.metadata.items()}
+        has_other_recipe = bool(other_keys) and other_keys <= {FLOOR_METADATA_KEY, NON_TRAINABLE_METADATA_KEY}
+    else:
+        has_other_recipe = earlier < own and {name for name, _, _ in own - earlier} <= AUTO_TENSORS
+    if not has_other_recipe:
         return model
     copy_tensors(model, out, like)
     return out

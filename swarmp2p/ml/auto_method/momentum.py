@@ -15,6 +15,7 @@ import numpy as np
 
 from swarmp2p.common.files import pwrite_all
 from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.ml.auto_method.floor import find_floors
 from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, extrapolate_model
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
@@ -101,7 +102,7 @@ class AdaptiveMomentumRule(MergedModelAdoptionRule):
         if momentum > 0:
             momentum, budget = budget.spend(momentum, self._interval, merge.change / merge.model, merge.cosine)
         state = {BUDGET_TENSOR: np.array(budget, "<i8").tobytes(), MOMENTUM_TENSOR: np.array(momentum, "<f4").tobytes()}
-        extrapolate_model(ancestors[0], merged, out, momentum)
+        extrapolate_model(ancestors[0], merged, out, momentum, find_floors(model))
         with out.open("r+b") as file:
             for name, values in state.items():
                 pwrite_all(file.fileno(), values, tensors[name].start)

@@ -126,10 +126,17 @@ class NesterovMomentumRule(MergedModelAdoptionRule):
         extrapolate_model(other, merged, out, float(self._parameters["momentum"]))
 
 
-def extrapolate_model(previous: Path, merged: Path, out: Path, momentum: float) -> None:
-    """Write `merged` plus `momentum` times the change of its trainable tensors since `previous`."""
+def extrapolate_model(
+    previous: Path, merged: Path, out: Path, momentum: float, floors: Mapping[str, float] | None = None
+) -> None:
+    """Write `merged` plus `momentum` times the change of its trainable tensors since `previous`.
+
+    `floors` is passed to `blend_model_files`.
+    """
     untrained_names = non_trainable_tensor_names(read_schema(merged))
-    blend_model_files(out, lambda g, z: z + (z - g) * z.dtype.type(momentum), previous, merged, unmixed=untrained_names)
+    blend_model_files(
+        out, lambda g, z: z + (z - g) * z.dtype.type(momentum), previous, merged, unmixed=untrained_names, floors=floors
+    )
 
 
 MODEL_ADOPTION_RULES_BY_NAME: Mapping[str, type[MergedModelAdoptionRule]] = {
@@ -169,12 +176,13 @@ def blend_model_files(
     merged: Path,
     *others: Path,
     unmixed: Collection[str] = (),
+    floors: Mapping[str, float] | None = None,
 ) -> None:
     """Write a model with the schema of `own` by applying `formula` to the floats of all input files.
 
     The formula receives the elements in the float dtype used for arithmetic. Integers, bools and the tensors named in
-    `unmixed` are copied from `merged`. The file is written atomically, and only one batch of elements is held in
-    memory.
+    `unmixed` are copied from `merged`. The tensors in `floors` keep at least that share of each element of `merged`. The
+    file is written atomically, and only one batch of elements is held in memory.
     """
     files = [memory_map_model_file(path) for path in (own, merged, *others)]
     schema = files[0].schema
@@ -186,6 +194,8 @@ def blend_model_files(
                 stored = np.empty(part.count, MEAN_KERNELS_BY_DTYPE[dtype][0])
                 with np.errstate(all="ignore"):
                     mixed = formula(*(read_in_compute_dtype(part, source) for source in files))
+                    if floors and part.tensor.name in floors:
+                        mixed = np.maximum(mixed, read_in_compute_dtype(part, files[1]) * floors[part.tensor.name])
                     limit(dtype, mixed)
                     narrow(dtype, mixed, stored)
             file.write(np.ascontiguousarray(stored).data)

@@ -16,6 +16,8 @@ SECOND_MOMENTS_TENSOR = f"{_PREFIX}1.second_moments"
 NETWORK_TENSORS = frozenset({MERGES_TENSOR, SECOND_MOMENTS_TENSOR})
 """The tensors that only learners with access to their layers and their optimizer change."""
 AUTO_TENSORS = NETWORK_TENSORS | {MOMENTUM_TENSOR, BUDGET_TENSOR}
+FLOOR_METADATA_KEY = f"{_PREFIX}3.floor"
+"""The metadata key that marks a model whose list of non-trainable tensors may lack some (see `auto_method.floor`)."""
 CONTROL_VARIATE_SUFFIX = ":c"
 """The suffix that is added to a parameter's name to name its SCAFFOLD control variate among the weights."""
 EARLIER_AUTO_PROBLEM = (
@@ -62,7 +64,8 @@ def without_method_tensors(schema: ModelFileSchema) -> ModelFileSchema:
     if not uses_auto(schema):
         return schema
     entries = [(each.name, each.dtype, each.shape) for each in schema.tensors if each.name not in AUTO_TENSORS]
-    network = canonical_model_file_schema(entries, schema.metadata)
+    metadata = {key: text for key, text in schema.metadata.items() if key != FLOOR_METADATA_KEY}
+    network = canonical_model_file_schema(entries, metadata)
     if NON_TRAINABLE_METADATA_KEY not in schema.metadata:
         return network
     return mark_tensors_non_trainable(network, non_trainable_tensor_names(schema) - AUTO_TENSORS)

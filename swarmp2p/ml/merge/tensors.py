@@ -38,7 +38,7 @@ from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_n
 from swarmp2p.ml.merge.chunk_layout import UNSUPPORTED_DTYPE_HINT, MemoryMappedModelFile, TensorElementRange
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
-from swarmp2p.ml.merge.method_tensors import require_same_method
+from swarmp2p.ml.merge.method_tensors import FLOOR_METADATA_KEY, require_same_method
 from swarmp2p.ml.merge.validate import require_finite_in_range_tensor_values
 from swarmp2p.ml.merge.weights_description import (
     MODEL_DESCRIPTION_METADATA_KEYS,
@@ -135,7 +135,8 @@ def infer_weights_schema(weights: Weights) -> ModelFileSchema:
         kept_metadata = {
             key: text
             for key, text in file_schema.metadata.items()
-            if key in (NON_TRAINABLE_METADATA_KEY, OPTIONAL_TENSORS_METADATA_KEY, TABLE_METADATA_KEY)
+            if key
+            in (NON_TRAINABLE_METADATA_KEY, OPTIONAL_TENSORS_METADATA_KEY, TABLE_METADATA_KEY, FLOOR_METADATA_KEY)
             or key in MODEL_DESCRIPTION_METADATA_KEYS
         }
         return canonical_model_file_schema(_collect_tensor_names_dtypes_shapes(file_schema), kept_metadata)
