@@ -1,16 +1,18 @@
 """Export of merged PyTorch models to ONNX, for inference without PyTorch."""
 
 import copy
+import itertools
 import logging
 import pickle
 import tempfile
 import warnings
 import zipfile
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import torch
 
@@ -55,7 +57,7 @@ def export_onnx(
         path: The ONNX file to write.
         example_input: An input for the module, as a tensor, a tuple of tensors, or a mapping of keyword arguments.
         dynamic_dims: The input dimensions whose size may differ from the example. The default is the batch dimension.
-            Use `(0, 1)` for sequences.
+            Use `(0, 1)` for sequences. The file is also checked at another size of each one.
 
     Returns:
         The path of the ONNX file.
@@ -71,12 +73,18 @@ def export_onnx(
         )
     destination = require_safe_output_path(Path(path))
     model = _copy_for_inference(module, weights)
-    args, kwargs = _example_input_to_arguments(example_input)
+    example = _Inputs.from_example(example_input)
     with _suppress_exporter_warnings(), torch.no_grad():
-        program = _export_to_onnx_program(model, args, kwargs, dynamic_dims)
-        _require_outputs_within_tolerance(_flatten_outputs(model(*args, **kwargs)), program(*args, **kwargs))
+        traced = _widen_single_entries(model, example, dynamic_dims)
+        program = _export_to_onnx_program(model, traced.args, traced.kwargs, dynamic_dims)
         with tempfile.TemporaryDirectory(dir=destination.parent, prefix=".onnx-") as temp_dir:
-            program.save(Path(temp_dir) / destination.name)
+            saved = Path(temp_dir) / destination.name
+            program.save(saved)
+            program.initialize_inference_session(lambda _: _open_session(saved))
+            try:
+                _require_same_predictions(model, program, example, traced, dynamic_dims)
+            finally:
+                program.release()
             # A large model's weights are in a separate file, which must be in place first.
             for file in sorted(Path(temp_dir).iterdir(), key=lambda file: file.name == destination.name):
                 file.replace(destination.parent / file.name)
@@ -139,12 +147,101 @@ def _list_missing_layers(model: torch.nn.Module, shared: Collection[str], has_fr
     return [name for name, tensor in tensors.items() if id(tensor) in trained and not name.endswith("batches_tracked")]
 
 
-def _example_input_to_arguments(example_input: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Convert an example input to positional and keyword arguments on the CPU."""
-    if isinstance(example_input, Mapping):
-        return (), {name: _to_cpu(value) for name, value in example_input.items()}
-    inputs = example_input if isinstance(example_input, tuple) else (example_input,)
-    return tuple(map(_to_cpu, inputs)), {}
+@dataclass(frozen=True)
+class _Inputs:
+    """The arguments of one call of a module, by position or by keyword."""
+
+    values: Mapping[Any, Any]
+    has_keywords: bool
+
+    @classmethod
+    def from_example(cls, example: Any) -> Self:
+        """Convert a user's example, and move it to the CPU."""
+        has_keywords = isinstance(example, Mapping)
+        items = example.items() if has_keywords else enumerate(example if isinstance(example, tuple) else (example,))
+        return cls({key: _to_cpu(value) for key, value in items}, has_keywords)
+
+    @property
+    def args(self) -> tuple[Any, ...]:
+        return () if self.has_keywords else tuple(self.values.values())
+
+    @property
+    def kwargs(self) -> dict[str, Any]:
+        return dict(self.values) if self.has_keywords else {}
+
+    def group_by_size(self, dim: int) -> dict[int, list[Any]]:
+        """Return the keys of the tensors that have the dimension `dim`, by its size."""
+        groups: dict[int, list[Any]] = {}
+        for key, value in self.values.items():
+            if isinstance(value, torch.Tensor) and dim < value.ndim and value.shape[dim]:
+                groups.setdefault(value.shape[dim], []).append(key)
+        return groups
+
+    def resize(self, keys: Collection[Any], dim: int, size: int) -> Self:
+        """Return the inputs with some tensors cut or repeated along `dim`."""
+        resized = {
+            key: self.values[key].index_select(dim, torch.arange(size) % self.values[key].shape[dim]) for key in keys
+        }
+        return replace(self, values={**self.values, **resized})
+
+
+def _find_other_size(
+    model: torch.nn.Module, inputs: _Inputs, keys: Sequence[Any], dim: int, size: int
+) -> _Inputs | None:
+    """Return inputs that the module accepts, in which `dim` has another `size` for all tensors `keys` or for one of them.
+
+    There are none if the module itself fixes the dimension, as it does for the columns of a table.
+    """
+    groups = [keys, *([key] for key in keys)] if len(keys) > 1 else [keys]
+    other_sizes = (size + 1, 2 * size, size - 1) if size > 1 else (2,)  # Some models need multiples, or have a maximum.
+    for group, other in itertools.product(groups, other_sizes):
+        with suppress(Exception):  # The module is the user's code, which may refuse a shape with any error.
+            resized = inputs.resize(group, dim, other)
+            model(*resized.args, **resized.kwargs)
+            return resized
+    return None
+
+
+def _widen_single_entries(model: torch.nn.Module, inputs: _Inputs, dynamic_dims: Collection[int]) -> _Inputs:
+    """Repeat the inputs along each variable dimension of size 1, which PyTorch might otherwise take for a constant."""
+    for dim in dynamic_dims:
+        if keys := inputs.group_by_size(dim).get(1):
+            inputs = _find_other_size(model, inputs, keys, dim, 1) or inputs
+    return inputs
+
+
+def _open_session(path: Path) -> Any:
+    import onnxruntime
+
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level = 4  # A failure is reported as an exception.
+    return onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
+
+
+def _require_same_predictions(
+    model: torch.nn.Module,
+    program: torch.onnx.ONNXProgram,
+    example: _Inputs,
+    traced: _Inputs,
+    dynamic_dims: Collection[int],
+) -> None:
+    """Compare the file with the module on the traced inputs, on the user's example, and at other sizes."""
+    _compare_outputs(model, program, traced)
+    variants = [] if example is traced else [example]
+    for dim in dynamic_dims:
+        others = (_find_other_size(model, traced, keys, dim, size) for size, keys in traced.group_by_size(dim).items())
+        variants.extend(filter(None, others))
+    for inputs in variants:
+        try:
+            _compare_outputs(model, program, inputs)
+        except Exception as error:  # ONNX Runtime's errors have no common base class.
+            shapes = [[*value.shape] for value in inputs.values.values() if isinstance(value, torch.Tensor)]
+            raise ConfigError(
+                f"The exported ONNX model does not predict like the PyTorch model for inputs with the shapes {shapes}: "
+                f"{_last_error_line(error.args[0] if error.args else error):.300}",
+                "Let forward() use a size only as in x.shape[0], without len(), int(), loops or conditions. For a file "
+                "that takes only the example's size, leave that dimension out of `dynamic_dims`, as in dynamic_dims=().",
+            ) from error
 
 
 def _to_cpu(value: Any) -> Any:
@@ -187,11 +284,13 @@ def _flatten_outputs(output: Any) -> list[torch.Tensor]:
     return [tensor for value in children for tensor in _flatten_outputs(value)]
 
 
-def _require_outputs_within_tolerance(
-    expected_outputs: Collection[torch.Tensor], actual_outputs: Collection[torch.Tensor]
-) -> None:
-    for expected, predicted in zip(expected_outputs, actual_outputs, strict=True):
-        difference = (expected.double() - predicted.double()).abs().max().item()
+def _compare_outputs(model: torch.nn.Module, program: torch.onnx.ONNXProgram, inputs: _Inputs) -> None:
+    expected_outputs = _flatten_outputs(model(*inputs.args, **inputs.kwargs))
+    for expected, predicted in zip(expected_outputs, program(*inputs.args, **inputs.kwargs), strict=True):
+        if not expected.numel() and not predicted.numel():
+            continue
+        # For one row, a module that ends with squeeze() drops a dimension that the file keeps.
+        difference = (expected.double() - predicted.double().reshape(expected.shape)).abs().max().item()
         if not difference <= ONNX_VS_TORCH_OUTPUT_TOLERANCE * max(1.0, expected.double().abs().max().item()):
             raise ConfigError(
                 f"The exported ONNX model's outputs differ from the PyTorch model's by up to {difference:.3g}.",
@@ -199,7 +298,7 @@ def _require_outputs_within_tolerance(
             )
 
 
-def _last_error_line(error: BaseException) -> str:
+def _last_error_line(error: object) -> str:
     return next((line.strip() for line in reversed(str(error).splitlines()) if line.strip()), type(error).__name__)
 
 

@@ -157,3 +157,32 @@ def test_a_complete_state_dict_replaces_all_tensors(tmp_path):
     torch.testing.assert_close(loaded.state_dict(), trained(1).state_dict())
     with pytest.raises(SchemaMismatch, match=r"best\.pt"):
         onnx._copy_for_inference(Texts(), tmp_path / "best.pt")
+
+
+class Forecaster(torch.nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.scaler = swarm_scaler(torch.rand(50, 2))
+        self.memory = torch.nn.LSTM(2, 4, batch_first=True)
+
+    def forward(self, windows: torch.Tensor) -> torch.Tensor:
+        return self.memory(self.scaler(windows))[0][:, -1].sum(1).squeeze()
+
+
+def test_a_file_from_a_one_row_example_takes_a_batch(tmp_path: Path) -> None:
+    model, batch = Forecaster().eval(), torch.rand(5, 3, 2)
+    path = export_onnx(model, None, tmp_path / "model.onnx", batch[:1])
+    assert np.allclose(predictions(path, batch), model(batch).detach(), atol=1e-5)
+
+
+class SumOfColumns(torch.nn.Module):
+    def forward(self, rows: torch.Tensor) -> torch.Tensor:
+        return sum(rows[:, column] for column in range(int(rows.shape[1])))
+
+
+def test_a_dimension_that_the_file_fixes_but_the_module_does_not_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"shapes \[\[2, 4\]\]") as caught:
+        export_onnx(SumOfColumns(), None, tmp_path / "model.onnx", torch.rand(2, 3), dynamic_dims=(0, 1))
+    assert "dynamic_dims" in caught.value.hint
+    assert not [*tmp_path.iterdir()]
+    export_onnx(torch.nn.Linear(3, 1), None, tmp_path / "model.onnx", torch.rand(1, 3), dynamic_dims=(0, 1))
