@@ -89,9 +89,9 @@ def _list_absent_keys(base: Any) -> set[str]:
 @cache  # A simulation builds the same model many times.
 def _warn_of_unchecked_checkpoint(checkpoint: str) -> None:
     _log.warning(
-        "Cannot load the checkpoint %s again, to check that it has all of the model's frozen tensors. If you have added "
-        "tokens or frozen layers, save the changed base with save_pretrained() and load it from there, or an exported "
-        "adapter will lack them.",
+        "Cannot load the checkpoint %s again, to check that it has all of the model's frozen tensors. If you passed "
+        "`cache_dir`, set HF_HUB_CACHE to that directory instead. Otherwise, if you have added tokens or frozen layers, "
+        "save the changed base with save_pretrained() and load it from there, or an exported adapter will lack them.",
         checkpoint,
     )
 

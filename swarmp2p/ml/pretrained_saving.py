@@ -119,6 +119,9 @@ def _save_and_compare(model_class: Any, source: Path, weights: Path, destination
         trained = converted
     model.load_state_dict(trained, assign=True)
     model.tie_weights()
+    # A configuration may ask to tie layers that were trained apart, as those of Flan-T5 and mT5 do.
+    untied = {name: trained[name] for name, tensor in model.state_dict().items() if not _is_same(tensor, trained[name])}
+    model.load_state_dict(untied, strict=False, assign=True)
     if (source / "generation_config.json").exists() and model.can_generate():
         model.generation_config = type(model.generation_config).from_pretrained(source)
     model.save_pretrained(destination)
@@ -142,6 +145,10 @@ def _load(model_class: Any, directory: Path) -> tuple[dict[str, Any], set[str]]:
     )
     mismatched = (entry if isinstance(entry, str) else entry[0] for entry in report["mismatched_keys"])
     return model.state_dict(), {*report["missing_keys"], *report["unexpected_keys"], *mismatched}
+
+
+def _is_same(first: Any, second: Any) -> bool:
+    return first.data_ptr() == second.data_ptr() or _is_equal(first, second.to(first.dtype))
 
 
 def _is_equal(first: Any, second: Any) -> bool:

@@ -10,7 +10,15 @@ import pytest
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file, save_file
-from transformers import AutoModelForCausalLM, AutoModelForImageClassification, LlamaConfig, ResNetConfig, ViTConfig
+from transformers import (
+    AutoModelForCausalLM,
+    AutoModelForImageClassification,
+    LlamaConfig,
+    ResNetConfig,
+    T5Config,
+    T5ForConditionalGeneration,
+    ViTConfig,
+)
 
 from swarmp2p import TorchLearner, load_weights
 from swarmp2p.adapters import torch_pretrained
@@ -110,6 +118,16 @@ def test_a_whole_model_keeps_its_tied_weights_dtype_and_generation_settings(expo
     loaded = AutoModelForCausalLM.from_pretrained(export(trained, None))
     assert_same_predictions(loaded, trained)
     assert loaded.generation_config.max_new_tokens == 7
+
+
+def test_an_output_layer_that_the_checkpoint_has_apart_stays_untied(export):
+    """The configurations of Flan-T5 and mT5 claim tied embeddings, although their checkpoints have two matrices."""
+    config = T5Config(vocab_size=20, d_model=8, d_ff=8, d_kv=4, num_layers=1, num_heads=2, decoder_start_token_id=0)
+    trained = T5ForConditionalGeneration(config)
+    trained.lm_head.weight = torch.nn.Parameter(torch.zeros(20, 8))
+    loaded = T5ForConditionalGeneration.from_pretrained(export(trained, None))
+    torch.testing.assert_close(loaded(TOKENS, labels=TOKENS).logits, trained(TOKENS, labels=TOKENS).logits)
+    assert loaded.encoder.embed_tokens.weight is loaded.shared.weight
 
 
 def test_a_classifier_gets_the_names_of_its_classes(export):
@@ -236,7 +254,8 @@ def test_a_checkpoint_that_cannot_be_checked_causes_a_warning(checkpoint, caplog
     model = get_peft_model(resized_base(checkpoint, 1), lora())
     (checkpoint / "model.safetensors").rename(checkpoint / "moved")
     TorchModel(model, "trainable")
-    assert "If you have added tokens" in caplog.text
+    assert "HF_HUB_CACHE" in caplog.text
+    assert "if you have added tokens" in caplog.text
 
 
 def test_a_swarm_without_the_added_embeddings_trains_on_with_a_warning(checkpoint, caplog):
