@@ -111,6 +111,10 @@ class _ResizableEpochs:
         empty_loader = DataLoader(_EmptyRows(), collate_fn=bool, generator=loader.generator, **sampling)
         for _ in range(epochs):
             deque(islice(empty_loader, len(loader) + 1), maxlen=0)  # Some samplers have a length, but never end.
+        if isinstance(
+            getattr(loader, "iteration", None), int
+        ):  # Accelerate's loader seeds its sampler with this count.
+            loader.set_epoch(loader.iteration + epochs)
         if type(loader.batch_sampler) is not BatchSampler:
             return islice(self, offset, None)
         return self._iterate_epoch(offset * loader.batch_sampler.batch_size)

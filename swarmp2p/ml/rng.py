@@ -70,6 +70,8 @@ def _get_rng_accessors_of_imported_libs() -> dict[
         backends["torch"] = torch.get_rng_state, torch.set_rng_state, torch.default_generator.manual_seed
         if torch.cuda.is_initialized():
             backends["cuda"] = torch.cuda.get_rng_state_all, torch.cuda.set_rng_state_all, torch.cuda.manual_seed_all
+        if torch.backends.mps.is_available():
+            backends["mps"] = torch.mps.get_rng_state, torch.mps.set_rng_state, torch.mps.manual_seed
     return backends
 
 
@@ -77,3 +79,5 @@ def seed_all(seed: int) -> None:
     """Seed all global generators as `IsolatedRng` does, for a member that runs in a process of its own."""
     for _, _, set_seed in _get_rng_accessors_of_imported_libs().values():
         set_seed(seed)
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.manual_seed(seed)  # It also reaches the GPUs that have not been used yet.

@@ -4,6 +4,7 @@ import random
 
 import pytest
 import torch
+from accelerate.data_loader import prepare_data_loader
 from lightning.fabric import Fabric
 from opacus.utils.uniform_sampler import UniformWithReplacementSampler
 from torch.utils.data import (
@@ -139,6 +140,7 @@ LOADERS = {
     "shuffled": lambda: DataLoader(ROWS, 16, shuffle=True),
     "own generator": lambda: DataLoader(ROWS, 16, shuffle=True, generator=torch.Generator().manual_seed(1)),
     "sampler": lambda: DataLoader(ROWS, 16, sampler=SubsetRandomSampler(range(50))),
+    "seedable": lambda: prepare_data_loader(DataLoader(ROWS, 16, shuffle=True), use_seedable_sampler=True),
     "list": lambda: list(torch.arange(100).split(16)),
 }
 
