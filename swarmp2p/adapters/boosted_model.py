@@ -33,7 +33,14 @@ from swarmp2p.ml.boosting.model import (
     read_version,
     unscaled_coefficients,
 )
-from swarmp2p.ml.boosting.omissions import Omissions, describe_failures, describe_omissions, find_unlearned_inputs
+from swarmp2p.ml.boosting.omissions import (
+    Omissions,
+    describe_failures,
+    describe_omissions,
+    find_outcome_range,
+    find_unlearned_inputs,
+    read_declared_range,
+)
 from swarmp2p.ml.boosting.schedule import Schedule
 from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.merge.buffers import parse_json_string_list
@@ -44,6 +51,7 @@ from swarmp2p.ml.merge.weights_description import (
     TABLE_METADATA_KEY,
     get_metadata,
 )
+from swarmp2p.ml.tabular.declared_ranges import UNBOUNDED, Range
 from swarmp2p.ml.tabular.scaling import FloatArray
 from swarmp2p.peer.files.saved_models import load_weights
 
@@ -134,6 +142,15 @@ class BoostedModel:
         return len(kept_trees(self._model))
 
     @property
+    def outcome_range_(self) -> Range:
+        """The lowest and the highest number that the model predicts, which may be infinite.
+
+        They are the `constraints` of the data dictionary. Without a minimum there, the lowest is 0 if no site has a negative
+        outcome. An unfinished model has no bounds.
+        """
+        return find_outcome_range(self._model, read_declared_range(self._metadata))
+
+    @property
     def coefficients_(self) -> pd.DataFrame:
         """The linear model's intercept and coefficients in the columns' own units, with one column per output.
 
@@ -176,7 +193,7 @@ class BoostedModel:
             x: Rows with the columns of the training rows.
 
         Returns:
-            The most probable class or the predicted number for each row.
+            The most probable class or the predicted number for each row. A number is within `outcome_range_`.
 
         Raises:
             ConfigError: If the rows are invalid.
@@ -184,7 +201,7 @@ class BoostedModel:
         if self.classes_:
             return np.array(self.classes_)[self.predict_proba(x).argmax(axis=1)]
         mean, deviation = read_scaling(self._model, TARGET_PREFIX)
-        return self._score(x)[:, 0] * deviation + mean
+        return np.clip(self._score(x)[:, 0] * deviation + mean, *self.outcome_range_)
 
     def find_affected_rows(self, x: Any) -> Iterator[tuple[str, NDArray[np.bool_]]]:
         """Find the rows whose predictions depend on values that were left out of the training.
@@ -226,7 +243,7 @@ class BoostedModel:
         return self._predicted_rows.scores(self._model, kept_trees(self._model))
 
 
-def describe_table(encoder: TableEncoder, classes: Sequence[Any]) -> dict[str, Any]:
+def describe_table(encoder: TableEncoder, classes: Sequence[Any], declared: Range) -> dict[str, Any]:
     """Return the JSON object under `TABLE_METADATA_KEY`, which unlike the lists of names keeps numbers as numbers."""
 
     def convert(values: Any) -> list[Any]:
@@ -234,7 +251,8 @@ def describe_table(encoder: TableEncoder, classes: Sequence[Any]) -> dict[str, A
         return [value if isinstance(value, int | float) and np.isfinite(value) else str(value) for value in plain]
 
     categories = zip(convert(encoder.categories), map(convert, encoder.categories.values()), strict=True)
-    return {"numeric": convert(encoder.numeric), "categories": [*categories], "classes": convert(classes)}
+    table = {"numeric": convert(encoder.numeric), "categories": [*categories], "classes": convert(classes)}
+    return table if classes or declared == UNBOUNDED else table | {"range": convert(declared)}
 
 
 def require_known_version(weights: Mapping[str, Any]) -> int:

@@ -35,15 +35,16 @@ from swarmp2p.ml.boosting.model import (
     read_scaling,
     read_stage,
 )
-from swarmp2p.ml.boosting.omissions import Fact
+from swarmp2p.ml.boosting.omissions import Fact, read_declared_range
 from swarmp2p.ml.boosting.roll_call import ROLL_TENSOR, RollCall
 from swarmp2p.ml.boosting.schedule import MAX_ROUNDS, PROBE, Schedule
 from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.disclosure.training_rows import TrainingTable
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.ml.merge.weights_description import TABLE_METADATA_KEY, WeightsWithMetadata
+from swarmp2p.ml.merge.weights_description import TABLE_METADATA_KEY, WeightsWithMetadata, get_metadata
 from swarmp2p.ml.tabular.data_dictionary import normalize_text
+from swarmp2p.ml.tabular.declared_ranges import find_declared_range
 from swarmp2p.ml.tabular.extreme_values import describe_extreme_columns
 from swarmp2p.ml.tabular.patient_split import number_patients
 from swarmp2p.ml.tabular.scaling import FloatArray, ScaledColumn, live_scalers
@@ -160,6 +161,7 @@ class BoostingLearner(BoostedModel):
             validation_fraction,
         )
         self._create_site(data, minimum)
+        self._site.declared_range = find_declared_range(y)
         self._place: int | None = None
         self._has_forgotten_model = False
         self._has_reported_failures = False
@@ -346,6 +348,8 @@ class BoostingLearner(BoostedModel):
             update["sums.sites"] = slots.mark_site(site.fingerprint)
         if read_stage(state) is Stage.FINISHED:
             record = rows.find_omissions(state)
+            if rows.group.size:
+                record.check_outcomes(rows.table.targets, site.declared_range)
             record.facts[Fact.MUST_STAY_PRIVATE] = (
                 exposure.is_alone and rows.minimum == 1 and not site.has_consent and bool(site.readable_risk)
             )
@@ -405,7 +409,8 @@ class BoostingLearner(BoostedModel):
             # A stored swarm's model may have an earlier format, which lacks some of these tensors.
             optional=tensors.keys() - self._initial_tensors(1).keys(),
         )
-        described.metadata[TABLE_METADATA_KEY] = json.dumps(describe_table(self._encoder, self.classes_))
+        table = describe_table(self._encoder, self.classes_, self._site.declared_range)
+        described.metadata[TABLE_METADATA_KEY] = json.dumps(table)
         return described
 
     def _initial_tensors(self, version: int) -> Tensors:
@@ -427,6 +432,9 @@ class BoostingLearner(BoostedModel):
         require_matching_shapes(expected, weights)
         merged = {name: np.array(weights[name], value.dtype) for name, value in expected.items()}
         self._require_same_order(merged.get("names", self._name_checksums))
+        if TABLE_METADATA_KEY in (saved := get_metadata(weights)):  # A saved model predicts the same at every site.
+            self._site.declared_range = read_declared_range(saved)
+            self._metadata = self._describe({}).metadata
         is_own = self._update is not None and np.array_equal(merged["sums.slots"], self._update["sums.slots"])
         self._has_forgotten_model &= is_own
         self._model = self._schedule.without_invalid_trees(unpack(merged))

@@ -72,6 +72,8 @@ class MaskedSite:
         if read_stage(state) is Stage.FINISHED:
             record = self._find_omissions(state, status)
             rows = self._select_rows(state) if status is Status.TRAINS else None
+            if rows is not None:
+                record.check_outcomes(rows.table.targets, site.declared_range)
             site.complete_record(record, state, rows, may_grow_trees=may_grow_trees)
             update |= record.write(state, rng, is_masked=True)
             if "fit.measured" in update:  # The finished model is exported, and these totals give the few gaps.

@@ -23,6 +23,7 @@ from swarmp2p.ml.disclosure.risks import describe_readable_risk
 from swarmp2p.ml.disclosure.sums import whole_site
 from swarmp2p.ml.disclosure.training_rows import CheckedRows, check_training_rows
 from swarmp2p.ml.disclosure.withholding import impute_few_gaps
+from swarmp2p.ml.tabular.declared_ranges import UNBOUNDED, Range
 from swarmp2p.ml.tabular.scaling import FloatArray
 from swarmp2p.sandbox.site_minimum import SiteMinimum
 
@@ -42,6 +43,9 @@ class Site:
         names: The names of the inputs.
         minimum: Its minimum count and its answer.
     """
+
+    declared_range: Range = UNBOUNDED
+    """The data dictionary's range of a numeric outcome."""
 
     def __init__(self, data: SiteData, names: Sequence[Any], minimum: SiteMinimum) -> None:
         self.data = data

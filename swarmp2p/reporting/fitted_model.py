@@ -26,9 +26,12 @@ from swarmp2p.ml.boosting.omissions import (
     describe_failures,
     describe_notes,
     describe_omissions,
+    find_outcome_range,
     find_unlearned_inputs,
+    read_declared_range,
 )
 from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.ml.tabular.declared_ranges import UNBOUNDED, Range
 
 _DTYPES = {"F32": "<f4", "F64": "<f8", "I32": "<i4", "I64": "<i8"}
 
@@ -62,6 +65,8 @@ class FittedModel:
     """Whether a site has consented to sums from which its patients may be recovered."""
     is_untrained: bool = False
     """Whether the fit ended before its linear model did, or no site trained it."""
+    outcome_range: Range = UNBOUNDED
+    """The bounds to which a predicted number is clipped."""
 
     @property
     def warnings(self) -> list[str]:
@@ -109,6 +114,7 @@ class FittedModel:
                 unlearned_inputs=np.flatnonzero(find_unlearned_inputs(model)).tolist(),
                 has_consent=bool(Omissions.read(model).notes[Note.CONSENTED]),
                 is_untrained=is_untrained and bool(failures),
+                outcome_range=find_outcome_range(model, read_declared_range(metadata)),
             )
         except (LookupError, TypeError, ValueError):
             return cls()

@@ -173,6 +173,9 @@ class ModelDescription:
                 f"The intercept plus the sum of each coefficient times its column, in the column's own unit, gives {result}. "
                 "A category, a “yes” or a missing value counts as 1 if it applies, and otherwise as 0."
             ) + " A number is first clipped to its lowest and highest value." * bool(self.fitted.limits)
+            for side, bound in zip(("below", "above"), self.fitted.outcome_range, strict=True):
+                if math.isfinite(bound):
+                    note += f" A prediction {side} {bound:g} is replaced by {bound:g}."
             if shows_all:  # The mean of a yes-or-no column could reveal a small count.
                 columns = {"value if missing": self.fitted.means}
                 columns |= zip(("lowest", "highest"), zip(*self.fitted.limits, strict=True), strict=False)

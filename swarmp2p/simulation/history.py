@@ -14,7 +14,11 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.detail_summary import describe_bad_calibration
 from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
-from swarmp2p.ml.merge.weights_description import MODEL_DESCRIPTION_METADATA_KEYS, WeightsWithMetadata
+from swarmp2p.ml.merge.weights_description import (
+    MODEL_DESCRIPTION_METADATA_KEYS,
+    TABLE_METADATA_KEY,
+    WeightsWithMetadata,
+)
 from swarmp2p.ml.personal_layers import with_personal_names
 from swarmp2p.ml.privacy.trial import UnchargedSpending
 from swarmp2p.peer.files.model_comparison import ModelComparison
@@ -212,9 +216,8 @@ class History:
         require_safe_output_path(Path(path))  # A wrong path must not cost the budget.
         self.privacy_spending.charge()
         weights = WeightsWithMetadata(self.best if kind == "best" else self.final)
-        weights.metadata |= {
-            key: text for key, text in self.model_metadata.items() if key in MODEL_DESCRIPTION_METADATA_KEYS
-        }
+        kept = (*MODEL_DESCRIPTION_METADATA_KEYS, TABLE_METADATA_KEY)
+        weights.metadata |= {key: text for key, text in self.model_metadata.items() if key in kept}
         weights.metadata = with_personal_names(weights.metadata, self._personal_layers)
         write_weights_with_framework_metadata(weights, path)
         if which is None and (warning := self.model_warning()):

@@ -1,5 +1,7 @@
 """A finished model's record of the sites, classes and columns that it did not learn from. It has no counts.
 
+It also says which bounds a numeric outcome has kept to at every site. No site sends its own lowest or highest value.
+
 The sites write it into the gradients of the last round, which no version of the format uses otherwise. A stored model
 may have zeros there, and so no record.
 """
@@ -31,6 +33,7 @@ from swarmp2p.ml.merge.weights_description import (
     COLUMN_NAMES_METADATA_KEY,
     TABLE_METADATA_KEY,
 )
+from swarmp2p.ml.tabular.declared_ranges import UNBOUNDED, Range
 
 RECORD_TENSOR = "sums.gradients"
 _THRESHOLD = 5e-5
@@ -57,6 +60,15 @@ class Note(IntEnum):
     TREES_WITHHELD = 2
 
 
+class Outcome(IntEnum):
+    """The last entries, which only a numeric outcome has."""
+
+    CHECKED = 0
+    HAS_NEGATIVE_VALUE = 1
+    LEAVES_DECLARED_RANGE = 2
+    """A script has transformed the outcome, so the data dictionary's range does not apply to it."""
+
+
 _NOTE_TEXTS = {
     Note.TREES_SKIPPED: "No trees were grown, because the validation data had too few cases to judge them.",
     Note.TREES_WITHHELD: "At least one site sent no trees, because few of its patients have one of the outcomes.",
@@ -65,7 +77,7 @@ _NOTE_TEXTS = {
 
 @dataclass(frozen=True, slots=True)
 class Omissions:
-    """One flag for each `Fact`, each class, each input's values, each input's gaps and each `Note`.
+    """One flag for each `Fact`, each class, each input's values, each input's gaps, each `Note` and each `Outcome`.
 
     `learned` marks the inputs whose values the linear fit has used at some site.
     """
@@ -76,6 +88,7 @@ class Omissions:
     gaps: NDArray[np.bool_]
     notes: NDArray[np.bool_]
     learned: NDArray[np.bool_]
+    outcome: NDArray[np.bool_]
 
     @classmethod
     def read(cls, model: Tensors) -> Self:
@@ -83,15 +96,44 @@ class Omissions:
         _, terms, outputs = model[RECORD_TENSOR].shape
         classes = 0 if f"{TARGET_PREFIX}scaler.mean" in model else max(2, outputs)
         flags = (model[RECORD_TENSOR].ravel() > _THRESHOLD) & (read_stage(model) is Stage.FINISHED)
-        return cls(*np.split(flags, np.cumsum([len(Fact), classes, terms - 1, terms - 1, len(Note), terms - 1]))[:-1])
+        sizes = [len(Fact), classes, terms - 1, terms - 1, len(Note), terms - 1, 0 if classes else len(Outcome)]
+        return cls(*np.split(flags, np.cumsum(sizes))[:-1])
+
+    def check_outcomes(self, targets: NDArray[Any], declared: Range) -> None:
+        """Record the bounds that the numeric outcomes of a site's training rows keep to."""
+        if len(self.outcome):
+            self.outcome[Outcome.CHECKED] = True
+            self.outcome[Outcome.HAS_NEGATIVE_VALUE] = (targets < 0).any()
+            self.outcome[Outcome.LEAVES_DECLARED_RANGE] = (targets != targets.clip(*declared)).any()
 
     def write(self, state: Tensors, rng: np.random.Generator, *, is_masked: bool) -> Tensors:
         """Return a site's part. Each flag has a random size, so that the mean does not give the site's weight."""
-        flags = np.concatenate([self.facts, self.classes, self.values, self.gaps, self.notes, self.learned])
+        parts = [self.facts, self.classes, self.values, self.gaps, self.notes, self.learned, self.outcome]
+        flags = np.concatenate(parts)
         record = np.zeros_like(state[RECORD_TENSOR])
         record.flat[: len(flags)] = flags * rng.uniform(1, 3.9 if is_masked else 1000, len(flags))
         record.flat[Fact.RECORDED] = 1
         return {RECORD_TENSOR: record}
+
+
+def read_declared_range(metadata: Mapping[str, str]) -> Range:
+    """Return the data dictionary's range of the outcome in a model's untrusted metadata."""
+    with suppress(LookupError, TypeError, ValueError, OverflowError):
+        lowest, highest = map(float, parse_untrusted_json(metadata[TABLE_METADATA_KEY])["range"])
+        if lowest <= highest and lowest < np.inf and highest > -np.inf:
+            return lowest, highest
+    return UNBOUNDED
+
+
+def find_outcome_range(model: Tensors, declared: Range) -> Range:
+    """Return the range to which a model's predictions are clipped. It includes every outcome of the training."""
+    outcome = Omissions.read(model).outcome
+    if not (len(outcome) and outcome[Outcome.CHECKED] and _is_complete(model)):
+        return UNBOUNDED
+    lowest, highest = UNBOUNDED if outcome[Outcome.LEAVES_DECLARED_RANGE] else declared
+    if lowest == -np.inf and not outcome[Outcome.HAS_NEGATIVE_VALUE]:
+        lowest = min(0.0, highest)
+    return lowest, highest
 
 
 def must_stay_private(model: Mapping[str, Any]) -> bool:

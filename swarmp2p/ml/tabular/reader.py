@@ -30,6 +30,7 @@ from swarmp2p.ml.tabular.data_dictionary import (
     read_data_dictionary,
     read_site_settings,
 )
+from swarmp2p.ml.tabular.declared_ranges import attach_declared_ranges
 from swarmp2p.ml.tabular.file_formats import CsvFile
 from swarmp2p.ml.tabular.reader_interface import TableSource, explaining_lack_of_memory
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
@@ -89,6 +90,7 @@ def table(
         )
     warn_of_missing_booleans(data_dictionary, site, settings_path)
     frame = read(path, data_dictionary, site)
+    attach_declared_ranges(frame, data_dictionary)
     loaded_data_dictionary_paths[text] = Path(dictionary).absolute()
     return frame
 
