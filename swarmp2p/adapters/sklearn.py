@@ -3,6 +3,7 @@
 import logging
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any, Unpack
 
@@ -82,7 +83,10 @@ _UNMERGEABLE_ESTIMATOR_REASONS = {
     "preprocessing": _CANNOT_AVERAGE_SUMS_REASON,
     "cluster": _UNMERGEABLE_COMPONENT_ORDER_REASON,
     "decomposition": _UNMERGEABLE_COMPONENT_ORDER_REASON,
-    "pipeline": ("only the last step of a pipeline is trained incrementally", "Pass the pipeline's final estimator"),
+    "pipeline": (
+        "only the last step of a pipeline is trained incrementally",
+        "Pass the whole pipeline to SklearnLearner, or its final estimator to a callback",
+    ),
     "model_selection": (
         "it is a hyperparameter search, not a single model",
         "Pass an estimator with the hyperparameters that the search found",
@@ -268,7 +272,8 @@ class SklearnLearner(FittedEstimatorAdapter):
         estimator: An `SGDClassifier`, `SGDRegressor`, `MLPClassifier`, `MLPRegressor` or `Perceptron`, or an instance
             of a subclass. It may be the last step of a pipeline with `StandardScaler`, `SimpleImputer` and
             `OneHotEncoder`, also inside a `ColumnTransformer`. These steps use the statistics of all members' data and
-            the agreed categories. A regressor or its pipeline may be wrapped in a `TransformedTargetRegressor` with a
+            the agreed categories. Any step that learns nothing from the values works too, such as `Normalizer` or
+            `HashingVectorizer`. A regressor or its pipeline may be wrapped in a `TransformedTargetRegressor` with a
             `StandardScaler`, which scales `y` by all members' data.
         x: The training samples, one per row, in a form that the estimator accepts. Without rows, the learner cannot
             train but can still provide an initial model.
@@ -310,7 +315,7 @@ class SklearnLearner(FittedEstimatorAdapter):
         classes = get_pandas_column_categories(y) if classes is None else classes
         self._given_rows = x if isinstance(x, list) or hasattr(x, "iloc") else None
         """The caller's list or DataFrame, until it is found to have been resized in place."""
-        x, y = indexable(x if hasattr(x, "shape") else np.asarray(x), np.asarray(y))
+        x, y = indexable(x if hasattr(x, "shape") else _to_array(x), np.asarray(y))
         self._outer_estimator, self._target_scaler = estimator, None
         if isinstance(estimator, TransformedTargetRegressor):
             self._target_scaler, estimator = SharedTargetScaler(estimator, y, send_small_groups), estimator.regressor
@@ -376,15 +381,14 @@ class SklearnLearner(FittedEstimatorAdapter):
         self._warn_if_resized()
         self.before_training()
         self._preprocessing.mark_used()
-        y = self._y if self._target_scaler is None else self._target_scaler.scale_for_training()
         for start in range(0, interval, BATCHES_PER_PREPROCESSING_CALL):
             batches = [next(self._batches) for _ in range(min(BATCHES_PER_PREPROCESSING_CALL, interval - start))]
             rows = np.concatenate(batches)
             self._row_minimum.count_indices(rows)
             x = self._preprocessing.transform(getattr(self._x, "iloc", self._x)[rows])
-            ends = np.cumsum([len(batch) for batch in batches])
-            for batch, end in zip(batches, ends, strict=True):
-                self.estimator.partial_fit(getattr(x, "iloc", x)[end - len(batch) : end], y[batch])
+            y = self._y[rows] if self._target_scaler is None else self._target_scaler.scale_for_training(rows)
+            for begin, end in pairwise(accumulate(map(len, batches), initial=0)):
+                self.estimator.partial_fit(getattr(x, "iloc", x)[begin:end], y[begin:end])
 
     def _warn_if_resized(self) -> None:
         if self._given_rows is not None and len(self._given_rows) != len(self._y):
@@ -431,6 +435,11 @@ class SklearnLearner(FittedEstimatorAdapter):
         self._preprocessing.set_weights(weights)
         if self._target_scaler is not None:
             self._target_scaler.set_weights(weights)
+
+
+def _to_array(rows: Any) -> NDArray[Any]:
+    """Convert a list of rows. NumPy would give each text the space of the longest one."""
+    return np.asarray(rows, object if len(rows) and isinstance(rows[0], str) else None)
 
 
 def _batch_indices(estimator: Any, num_samples: int, batch_size: int) -> Iterator[NDArray[Any]]:

@@ -3,28 +3,36 @@
 import copy
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import Any
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 from sklearn.compose import ColumnTransformer, TransformedTargetRegressor
 from sklearn.impute import SimpleImputer
-from sklearn.pipeline import Pipeline
+from sklearn.pipeline import FeatureUnion, Pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 from sklearn.utils import _safe_indexing
 
-from swarmp2p.adapters.feature_scaler import SwarmScaler, describe_column_for_error, require_finite_values
+from swarmp2p.adapters.feature_scaler import (
+    SwarmScaler,
+    describe_column_for_error,
+    require_finite_values,
+    to_numeric_table,
+)
+from swarmp2p.adapters.sklearn_stateless import is_sparse, make_up_row, require_stateless, sample_rows, take_rows
 from swarmp2p.core.errors import ConfigError
 
-ALL_COLUMNS_TRANSFORMER_NAME = ""
-"""The placeholder for a transformer's name when the same steps apply to all columns."""
+StepPath: TypeAlias = tuple[str, ...]
+"""The names that lead to a step through pipelines, unions and column transformers."""
 
 
 class FederatedPreprocessingSteps:
     """The steps of a pipeline before its estimator, fitted identically at all members.
 
-    Scalers and imputers use the swarm's statistics, and encoders use the agreed categories. Nothing is learned from
-    this member's rows alone.
+    Scalers and imputers use the swarm's statistics, and encoders use the agreed categories. Any other step must learn
+    nothing from the values.
 
     Args:
         steps: The named steps, possibly none. They are fitted in place, so that the pipeline can predict.
@@ -36,71 +44,47 @@ class FederatedPreprocessingSteps:
     """
 
     def __init__(self, steps: Sequence[tuple[str, Any]], x: Any, send_small_groups: bool = False) -> None:
+        self._has_steps = bool(steps)
         self._steps = Pipeline(list(steps) or [("nothing", "passthrough")])
-        encoders: dict[str, OneHotEncoder] = {}
-        scaled: dict[str, Any] = {}
-        for name, part, columns in _column_transformer_branches(self._steps, x):
-            match part:
-                case [OneHotEncoder(min_frequency=None, max_categories=None) as encoder]:
-                    encoder.categories = _get_swarm_wide_one_hot_categories(encoder, columns)
-                    encoders[name] = encoder
-                case [
-                    SimpleImputer(strategy="mean", add_indicator=False, missing_values=float(missing_value)),
-                    StandardScaler(),
-                ] if np.isnan(missing_value):
-                    scaled[name] = columns
-                case [StandardScaler()]:
-                    require_finite_values(columns)
-                    scaled[name] = columns
-                case ["passthrough"]:
-                    require_finite_values(columns)
-                case _:
-                    raise ConfigError(
-                        f"Unsupported preprocessing: {' and '.join(map(str, part))} would be fitted on local "
-                        f"data only, and would differ between members.",
-                        "For each column, use either StandardScaler() (optionally after SimpleImputer()) or "
-                        "OneHotEncoder(). Apply other preprocessing before you pass "
-                        "the data. See docs/guides/training/scikit-learn.md.",
-                    )
+        survey = _Survey()
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # These fits are only trials.
+                survey.visit(self._steps, x, (), is_scaled=False, is_last=True)
+                output = self._steps.fit_transform(sample_rows(x))
+        finally:
+            for _, encoder, handle_unknown in survey.encoders:
+                encoder.handle_unknown = handle_unknown
+        for path, _, handle_unknown in survey.encoders:
+            _find_fitted_step(self._steps, path).handle_unknown = handle_unknown
+        self.zero_row = make_up_row(output, 0)
+        """A row of zeros in the form that the estimator receives."""
         self.categories = [
-            str(category)
-            for one_hot in encoders.values()
-            for categories in one_hot.categories
-            for category in categories
+            str(category) for each in survey.encoders for column in each.encoder.categories for category in column
         ] or None
         """The category of each one-hot encoded column, or `None` if there are no encoders."""
-        self._widths = [columns.shape[1] for columns in scaled.values()]
-        handle_unknown = {name: encoder.handle_unknown for name, encoder in encoders.items()}
-        for encoder in encoders.values():
-            encoder.handle_unknown = "ignore"  # The row of zeros has no valid categories.
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            self.zero_row = self._steps.fit_transform(row_of_zeros(x))
-            """A row of zeros after preprocessing, in the form that the estimator receives."""
-        fitted = _find_fitted_branches(self._steps)
-        for name, encoder in encoders.items():
-            encoder.handle_unknown = _flatten_steps(fitted[name])[0].handle_unknown = handle_unknown[name]
-        makes_columns = ALL_COLUMNS_TRANSFORMER_NAME not in fitted or ALL_COLUMNS_TRANSFORMER_NAME in encoders
-        self.columns = self._steps.get_feature_names_out() if makes_columns else getattr(x, "columns", None)
-        """The names of the columns that the estimator receives, or `None` if they have no names."""
-        first_step = _flatten_steps(self._steps)[0]
-        if self.categories and getattr(first_step, "sparse_output_", False):
-            # Sparse output was chosen from the row of zeros, which has no categories, so decide again for real rows.
-            # Linear models hardly learn an intercept from sparse rows.
-            width = self.zero_row.shape[1]
-            encoded = sum(len(encoder.categories) for encoder in encoders.values())
-            first_step.sparse_output_ = (width - len(self.categories) + encoded) / width < first_step.sparse_threshold
-        self._scaled_branches = [*scaled]
+        self.columns = self._name_columns(x, survey)
+        """The names by which members compare their columns, or `None` if there are none."""
+        self._scaled = [(each.scaler, each.imputer) for each in survey.scaled]
+        self._widths = [each.columns.shape[1] for each in survey.scaled]
         self._training_steps = copy.deepcopy(self._steps)
         """A private copy, because the pipelines of several members in one process may have the same step objects."""
         self._scaler = None
-        if scaled:
-            self._scaler = SwarmScaler(_concat_columns(x, list(scaled.values())), send_small_groups=send_small_groups)
+        if survey.scaled:
+            columns = _concat_columns([each.columns for each in survey.scaled])
+            self._scaler = SwarmScaler(columns, send_small_groups=send_small_groups)
         self._apply_statistics()
+
+    def _name_columns(self, x: Any, survey: "_Survey") -> Any:
+        """Return the estimator's inputs if the steps select or encode columns and can name them, and otherwise their own."""
+        if survey.selected or survey.encoders:
+            with suppress(AttributeError):
+                return self._steps.get_feature_names_out()
+        return survey.selected or getattr(x, "columns", None)
 
     def transform(self, x: Any) -> Any:
         """Apply the preprocessing steps to the rows of `x`."""
-        return self._training_steps.transform(x)
+        return self._training_steps.transform(x) if self._has_steps else x
 
     def mark_used(self) -> None:
         """Record that the model has been trained on features scaled with the current means and standard deviations,
@@ -124,15 +108,108 @@ class FederatedPreprocessingSteps:
             return
         ends = np.cumsum(self._widths)[:-1]
         means, scales = np.split(self._scaler.mean_, ends), np.split(self._scaler.scale_, ends)
-        for branches in map(_find_fitted_branches, (self._training_steps, self._steps)):
-            for name, mean, scale in zip(self._scaled_branches, means, scales, strict=True):
-                *imputers, scaler = _flatten_steps(branches[name])
+        for steps in (self._training_steps, self._steps):
+            for (scaler_path, imputer_path), mean, scale in zip(self._scaled, means, scales, strict=True):
+                scaler = _find_fitted_step(steps, scaler_path)
                 if scaler.mean_ is not None:
                     scaler.mean_ = mean
                 if scaler.scale_ is not None:
                     scaler.scale_, scaler.var_ = scale, np.square(scale)
-                for imputer in imputers:
-                    imputer.statistics_ = mean
+                if imputer_path is not None:
+                    _find_fitted_step(steps, imputer_path).statistics_ = mean
+
+
+class _ScaledColumns(NamedTuple):
+    scaler: StepPath
+    imputer: StepPath | None
+    columns: Any
+
+
+class _Encoder(NamedTuple):
+    path: StepPath
+    encoder: OneHotEncoder
+    handle_unknown: str
+    """The user's setting. During the trials, the encoder ignores the values of a made-up row."""
+
+
+@dataclass
+class _Survey:
+    """A walk through nested steps that checks each one on its own input, and finds those that need the swarm."""
+
+    scaled: list[_ScaledColumns] = field(default_factory=list)
+    encoders: list[_Encoder] = field(default_factory=list)
+    selected: list[Any] = field(default_factory=list)
+    """The names of the columns that column transformers pass on."""
+
+    def visit(self, step: Any, x: Any, path: StepPath, *, is_scaled: bool, is_last: bool) -> None:
+        """Check a step, or raise `ConfigError`.
+
+        Args:
+            step: Any step, including a pipeline.
+            x: The step's input for this member's rows.
+            path: Its position.
+            is_scaled: Whether `x` changes with the swarm's statistics.
+            is_last: Whether its output goes to the estimator.
+        """
+        scalers = len(self.scaled)
+        chain = _flatten_steps(step, path)
+        while chain:
+            match chain:
+                case [
+                    (imputer_path, SimpleImputer(strategy="mean", add_indicator=False) as imputer),
+                    (scaler_path, StandardScaler()),
+                    *_,
+                ] if isinstance(imputer.missing_values, float) and np.isnan(imputer.missing_values):
+                    imputer.keep_empty_features = True  # Other members may have the column.
+                    self._add_scaler(_ScaledColumns(scaler_path, imputer_path, x), is_scaled=is_scaled)
+                    count = 2
+                case _:
+                    self._visit_single(*chain[0], x, is_scaled=is_scaled, is_last=is_last and len(chain) == 1)
+                    count = 1
+            visited, chain = chain[:count], chain[count:]
+            if chain:
+                for _, each in visited:
+                    x = _try_step(each, x)
+            is_scaled = is_scaled or len(self.scaled) > scalers
+
+    def _visit_single(self, path: StepPath, step: Any, x: Any, *, is_scaled: bool, is_last: bool) -> None:
+        match step:
+            case "drop":
+                pass
+            case "passthrough" | None:
+                if is_last and not is_sparse(x):
+                    require_finite_values(x)
+            case ColumnTransformer():
+                for name, branch, columns in _list_branches(step, x):
+                    if hasattr(columns, "iloc"):
+                        self.selected += [columns.name] if columns.ndim == 1 else [*columns.columns]
+                    self.visit(branch, columns, (*path, name), is_scaled=is_scaled, is_last=is_last)
+            case FeatureUnion():
+                for name, branch in step.transformer_list:
+                    self.visit(branch, x, (*path, name), is_scaled=is_scaled, is_last=is_last)
+            case OneHotEncoder(min_frequency=None, max_categories=None):
+                step.categories = _get_swarm_wide_one_hot_categories(step, x)
+                known = (each.handle_unknown for each in self.encoders if each.encoder is step)
+                self.encoders.append(_Encoder(path, step, next(known, step.handle_unknown)))
+                step.handle_unknown = "ignore"
+            case StandardScaler():
+                self._add_scaler(_ScaledColumns(path, None, x), is_scaled=is_scaled)
+                require_finite_values(x)
+            case _:
+                require_stateless(step, x)
+
+    def _add_scaler(self, scaled: _ScaledColumns, *, is_scaled: bool) -> None:
+        if is_sparse(scaled.columns):
+            raise ConfigError(
+                "StandardScaler is not supported in a swarm if its input is a sparse matrix.",
+                "Use Normalizer(), or make the input dense, as with x.toarray() or OneHotEncoder(sparse_output=False).",
+            )
+        if is_scaled:
+            raise ConfigError(
+                "A StandardScaler cannot follow another one, because its input would change with the swarm's statistics.",
+                "Keep only one of the two.",
+            )
+        self.scaled.append(scaled)
 
 
 class SharedTargetScaler:
@@ -159,12 +236,12 @@ class SharedTargetScaler:
         # These are the attributes that the wrapper's `fit` would set.
         wrapper.regressor_, wrapper.transformer_, wrapper._training_dim = wrapper.regressor, wrapper.transformer, y.ndim
 
-    def scale_for_training(self) -> NDArray[Any]:
-        """Return this member's standardized regression targets, and mark the scaling statistics as used in training,
+    def scale_for_training(self, rows: NDArray[Any]) -> NDArray[Any]:
+        """Return the standardized regression targets of some rows, and mark the scaling statistics as used in training,
         which makes them part of the model.
         """
         self._steps.mark_used()
-        scaled: NDArray[Any] = self._steps.transform(self._y)
+        scaled: NDArray[Any] = self._steps.transform(self._y[rows])
         return scaled[:, 0] if scaled.shape[1] == 1 else scaled
 
     def get_weights(self) -> dict[str, NDArray[Any]]:
@@ -177,60 +254,56 @@ class SharedTargetScaler:
         self._steps.set_weights({name.removeprefix(self.PREFIX): weights[name] for name in target_names})
 
 
-def row_of_zeros(x: Any) -> Any:
-    """Return one row of zeros with the columns and dtypes of `x`. Categorical columns get a missing value."""
-    if not hasattr(x, "iloc"):
-        return np.zeros((1, *x.shape[1:]), getattr(x, "dtype", np.float64))
-    row = [None if hasattr(dtype, "categories") else 0 for dtype in x.dtypes]
-    return type(x)([row], columns=x.columns).astype(x.dtypes)
-
-
 def get_pandas_column_categories(column: Any) -> Any:
     """Return the categories of a categorical pandas column, or `None` for any other column."""
     return getattr(getattr(column, "dtype", None), "categories", None)
 
 
-def _flatten_steps(step: Any) -> list[Any]:
-    return [leaf for _, part in step.steps for leaf in _flatten_steps(part)] if isinstance(step, Pipeline) else [step]
+def _flatten_steps(step: Any, path: StepPath) -> list[tuple[StepPath, Any]]:
+    if not isinstance(step, Pipeline):
+        return [(path, step)]
+    return [leaf for name, part in step.steps for leaf in _flatten_steps(part, (*path, name))]
 
 
-def _find_fitted_branches(steps: Pipeline) -> Any:
-    """Return the fitted steps of each branch by its name. A `ColumnTransformer` replaces them whenever it is fitted."""
-    return getattr(_flatten_steps(steps)[0], "named_transformers_", {ALL_COLUMNS_TRANSFORMER_NAME: steps})
+def _find_fitted_step(step: Any, path: StepPath) -> Any:
+    """Return the step that transforms. A `ColumnTransformer` replaces its steps with copies whenever it is fitted."""
+    for name in path:
+        if isinstance(step, ColumnTransformer):
+            step = step.named_transformers_[name]
+        else:
+            step = dict(step.transformer_list if isinstance(step, FeatureUnion) else step.steps)[name]
+    return step
 
 
-def _column_transformer_branches(steps: Pipeline, x: Any) -> list[tuple[str, list[Any], Any]]:
-    """Return the name, the steps and the input columns of each branch of the preprocessing."""
-    flat_steps = _flatten_steps(steps)
-    first_step = flat_steps[0]
-    if hasattr(x, "toarray"):
-        if flat_steps != ["passthrough"]:
-            raise ConfigError(
-                "Pipeline preprocessing steps are not supported when `x` is a sparse matrix.",
-                "Preprocess `x` beforehand, or pass x.toarray().",
-            )
-        return []
-    if len(flat_steps) > 1 or not isinstance(first_step, ColumnTransformer):
-        return [(ALL_COLUMNS_TRANSFORMER_NAME, flat_steps, x)]
-    transformers = {name: step for name, step, _ in first_step.transformers} | {"remainder": first_step.remainder}
-    passthroughs = [(name, "passthrough", columns) for name, _, columns in first_step.transformers]
+def _try_step(step: Any, x: Any) -> Any:
+    """Return a step's output for this member's rows, without fitting the step itself."""
+    trial = Pipeline([("step", copy.deepcopy(step))])
+    return trial.fit_transform(x) if x.shape[0] else take_rows(trial.fit_transform(sample_rows(x)), [])
+
+
+def _list_branches(transformer: ColumnTransformer, x: Any) -> list[tuple[str, Any, Any]]:
+    """Return the name, the step and the input of each branch that has an output."""
+    steps = {name: step for name, step, _ in transformer.transformers} | {"remainder": transformer.remainder}
+    selections = [(name, "drop", columns) for name, _, columns in transformer.transformers]
     try:
-        resolved = ColumnTransformer(passthroughs, remainder="passthrough").fit(row_of_zeros(x)).transformers_
+        resolved = ColumnTransformer(selections, remainder="passthrough").fit(sample_rows(x)).transformers_
     except ValueError as error:
         raise ConfigError(
             f"The ColumnTransformer does not match the table's columns: {str(error).rstrip('.')}.",
             "Specify each transformer's columns as a list of columns that exist in the table.",
         ) from None
-    parts = [
-        (name, _flatten_steps(transformers[name]), _safe_indexing(x, columns, axis=1)) for name, _, columns in resolved
-    ]
-    return [part for part in parts if part[1] != ["drop"] and part[2].shape[1]]
+    branches = [(name, steps[name], _safe_indexing(x, columns, axis=1)) for name, _, columns in resolved]
+    return [(name, step, columns) for name, step, columns in branches if step != "drop" and 0 not in columns.shape[1:]]
 
 
-def _concat_columns(x: Any, parts: Sequence[Any]) -> Any:
-    if hasattr(x, "iloc"):
-        return x[[name for part in parts for name in part.columns]]
-    return parts[0] if len(parts) == 1 else np.hstack(parts)
+def _concat_columns(parts: Sequence[Any]) -> Any:
+    if len(parts) == 1:
+        return parts[0]
+    if all(hasattr(part, "iloc") for part in parts):
+        import pandas as pd  # It is optional.
+
+        return pd.concat([part.reset_index(drop=True) for part in parts], axis=1)
+    return np.hstack([*map(to_numeric_table, parts)])
 
 
 def _get_swarm_wide_one_hot_categories(encoder: OneHotEncoder, columns: Any) -> list[Any]:

@@ -255,7 +255,7 @@ def test_learner_accepts_string_labels_and_float32_integer_sparse_or_list_featur
         learner = SklearnLearner(SGDClassifier(random_state=1), x, words, classes={"yes", "no"})
         learner.train(20)
         assert learner.estimator.score(x, words) > 0.9
-    with pytest.raises(ConfigError, match="`x` is a sparse matrix"):
+    with pytest.raises(ConfigError, match="its input is a sparse matrix"):
         SklearnLearner(make_pipeline(StandardScaler(), SGDClassifier()), coo_matrix(X), Y, classes=[0, 1])
 
 

@@ -6,13 +6,29 @@ from typing import Any
 import numpy as np
 import pandas
 import pytest
+from scipy.sparse import csr_matrix
+from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.compose import make_column_selector, make_column_transformer
+from sklearn.decomposition import PCA
+from sklearn.feature_extraction.text import CountVectorizer, HashingVectorizer, TfidfVectorizer
+from sklearn.feature_selection import SelectKBest
+from sklearn.frozen import FrozenEstimator
 from sklearn.impute import SimpleImputer
+from sklearn.kernel_approximation import RBFSampler
 from sklearn.linear_model import SGDClassifier
-from sklearn.pipeline import Pipeline, make_pipeline
-from sklearn.preprocessing import OneHotEncoder, StandardScaler
+from sklearn.pipeline import Pipeline, make_pipeline, make_union
+from sklearn.preprocessing import (
+    Binarizer,
+    FunctionTransformer,
+    MinMaxScaler,
+    Normalizer,
+    OneHotEncoder,
+    OrdinalEncoder,
+    PolynomialFeatures,
+    StandardScaler,
+)
 
-from swarmp2p import ConfigError, SchemaMismatch, simulate
+from swarmp2p import ConfigError, SchemaMismatch, load_weights, simulate
 from swarmp2p.adapters.sklearn import SklearnLearner
 from swarmp2p.ml.merge.tensors import infer_weights_schema, require_weights_match_schema
 
@@ -164,3 +180,102 @@ def test_a_member_can_consent_to_the_statistics_of_a_rare_value(consents, caplog
     SklearnLearner(model, x, SICK, send_small_groups=consents)
     assert ("pass send_small_groups=True" in caplog.text) != consents
     assert model[0].mean_[1] == pytest.approx(10 / 90 if consents else 0)
+
+
+class Ratio:
+    """A user's step without a base class or tags."""
+
+    def fit(self, x, y):
+        return self
+
+    def transform(self, x):
+        x = np.asarray(x, float)
+        return np.column_stack([x, x[:, 1] / x[:, 0]])
+
+
+class Centered(TransformerMixin, BaseEstimator):
+    def fit(self, x, y=None):
+        mean = np.asarray(x, float).mean(axis=0)
+        self.center_ = lambda rows: rows - mean
+        return self
+
+    def transform(self, x):
+        return self.center_(x)
+
+
+NUMBERS = TABLE[["age", "visits"]].astype(float) + 1
+NOTES = pandas.Series(np.where(SICK == "yes", "frail and tired", "walks daily")) + " in " + TABLE.ward.astype(str)
+STATELESS: dict[str, tuple[Any, Callable[[], Any]]] = {
+    "a logarithm before a scaler": (NUMBERS, lambda: make_pipeline(FunctionTransformer(np.log), StandardScaler())),
+    "a lambda": (NUMBERS, lambda: FunctionTransformer(lambda x: x / 60 - 1)),
+    "products after a scaler": (NUMBERS.to_numpy(), lambda: make_pipeline(impute_and_scale(), PolynomialFeatures())),
+    "a sparse matrix": (csr_matrix(NUMBERS), Normalizer),
+    "a list of texts": (NOTES.tolist(), lambda: HashingVectorizer(n_features=64)),
+    "a fixed vocabulary": (NOTES, lambda: CountVectorizer(vocabulary=["frail", "walks"])),
+    "a user's step": (NUMBERS, lambda: make_pipeline(Ratio(), StandardScaler())),
+    "seeded random features": (NUMBERS, lambda: RBFSampler(n_components=5, random_state=0)),
+    "a constant for gaps": (NUMBERS.where(NUMBERS.age > 65), lambda: SimpleImputer(strategy="constant")),
+    "a frozen step": (NUMBERS, lambda: FrozenEstimator(PCA().fit(NUMBERS[:20]))),
+    "nested steps": (
+        TABLE.assign(note=NOTES),
+        lambda: make_pipeline(
+            make_column_transformer(
+                (HashingVectorizer(n_features=16), "note"),
+                (make_union(OneHotEncoder(categories=[WARDS]), OrdinalEncoder(categories=[WARDS])), ["ward"]),
+                (make_union(make_pipeline(PolynomialFeatures(), StandardScaler()), Binarizer(threshold=60)), ["age"]),
+                (impute_and_scale(), ["visits"]),
+            ),
+            Normalizer(),
+        ),
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", STATELESS)
+def test_steps_that_learn_nothing_work_through_to_the_saved_file(kind: str, tmp_path) -> None:
+    x, steps = STATELESS[kind]
+
+    def dense(rows: Any) -> Any:
+        return rows.toarray() if hasattr(rows, "toarray") else np.asarray(rows, float)
+
+    def build(rows: slice) -> tuple[Pipeline, SklearnLearner]:
+        pipeline = make_pipeline(steps(), SGDClassifier(random_state=0))
+        return pipeline, SklearnLearner(pipeline, x[rows], SICK[rows])
+
+    sites = [build(slice(site, None, 2)) for site in range(2)]
+    simulate(lambda member: sites[member][1], members=2, rounds=2, sync_interval=2).save(tmp_path / "m.safetensors")
+    loaded, reader = build(slice(15))
+    reader.set_weights(load_weights(tmp_path / "m.safetensors"))
+    np.testing.assert_allclose(dense(loaded[0].transform(x)), dense(make_pipeline(steps()).fit_transform(x)), atol=1e-9)
+    np.testing.assert_array_equal(loaded.decision_function(x), sites[0][0].decision_function(x))
+    if not isinstance(x, list):
+        require_weights_match_schema(infer_weights_schema(build(slice(0))[1].get_weights()), reader.get_weights())
+
+
+@pytest.mark.parametrize(
+    ("step", "x", "message"),
+    [
+        (MinMaxScaler(), NUMBERS, "local data only.*use StandardScaler"),
+        (Centered(), NUMBERS, "local data only.*FrozenEstimator"),
+        (make_union(Normalizer(), PCA(2)), NUMBERS, r"PCA\(n_components=2\) would be fitted on local data only"),
+        (SimpleImputer(strategy="median"), NUMBERS * 0, 'local data only.*strategy="constant"'),
+        (OrdinalEncoder(), TABLE[["ward"]], "local data only.*List all categories"),
+        (TfidfVectorizer(), NOTES, "local data only.*HashingVectorizer"),
+        (RBFSampler(), NUMBERS, "other random numbers.*`random_state`"),
+        (SelectKBest(k=1), NUMBERS, "cannot be fitted to `x` alone"),
+        (FunctionTransformer(lambda x: x - x.mean()), NUMBERS, "depends on the other rows"),
+        (make_pipeline(StandardScaler(), PolynomialFeatures(), StandardScaler()), NUMBERS, "only one of the two"),
+        (make_pipeline(OneHotEncoder(), StandardScaler(with_mean=False)), TABLE[["ward"]], "sparse_output=False"),
+    ],
+)
+def test_a_step_that_would_differ_between_sites_is_refused_with_fitting_advice(step: Any, x: Any, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        learner(step, x)
+
+
+def test_columns_are_compared_although_a_step_cannot_name_its_output() -> None:
+    def weights(x: Any) -> Any:
+        return learner(make_column_transformer((FunctionTransformer(np.log), [0, 1])), x).get_weights()
+
+    with pytest.raises(SchemaMismatch, match="in this order: age, visits"):
+        require_weights_match_schema(infer_weights_schema(weights(NUMBERS)), weights(NUMBERS[["visits", "age"]]))
