@@ -1,54 +1,47 @@
-"""Federated XGBoost, in which members pool their boosted trees exactly through the `weighted_mean` merge rule.
+"""Federated XGBoost, in which each member adds trees that build on all merged ones (see `xgboost_trees`)."""
 
-Trees cannot be averaged. Instead, each member writes its new trees into its own section of a tensor, where all other
-members have zeros. The values are integer multiples of 1, 2, ..., 16, so their mean over up to 16 updates has no
-remainder and can be undone.
-
-This requires equal merge weights. To count in proportion to its data size, a member scales its new trees before it
-submits them. Members learn each other's sizes from the trees: XGBoost ignores the feature index of a leaf, so that
-field carries the size.
-"""
-
-import json
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Any, NamedTuple, Unpack
 
 import numpy as np
 import xgboost
+from numpy.typing import NDArray
 
 from swarmp2p.adapters.keywords import LoopKeywords
 from swarmp2p.adapters.row_minimum import RowMinimum
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
-from swarmp2p.adapters.xgboost_privacy import Leaf, Split, TreeProtector, drop_small_classes, read_tree
-from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.adapters.xgboost_booster import (
+    DEFAULT_INTERCEPT,
+    BoosterLayout,
+    format_intercept,
+    read_intercept,
+    read_learner_json,
+)
+from swarmp2p.adapters.xgboost_defaults import SiteDefaults, discount_noise, read_learning_rate
+from swarmp2p.adapters.xgboost_privacy import TreeProtector, drop_small_classes, measure_site, read_tree
+from swarmp2p.adapters.xgboost_trees import (
+    ADDED_TENSORS,
+    MAX_CATEGORIES_PER_FEATURE,
+    MAX_MEMBER_UPDATES_PER_ROUND,
+    PooledTrees,
+)
+from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch
 from swarmp2p.ml.disclosure.update_rows import RowReport
-from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
+from swarmp2p.ml.merge.weights_description import (
+    XGBOOST_METADATA_KEY,
+    WeightsWithMetadata,
+    get_metadata,
+    parse_json_object,
+)
+from swarmp2p.peer.files.saved_models import ModelKind, load_weights
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
-
-MAX_MEMBER_UPDATES_PER_ROUND = 16
-SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN = math.lcm(*range(1, MAX_MEMBER_UPDATES_PER_ROUND + 1))
-"""The factor that makes the mean of integer updates exact. Its product with a 32-bit word stays below 2^52."""
-CATEGORICAL_SPLIT_FLAG = 1 << 31
-"""The flag in a node's feature word that marks a categorical split, whose threshold bits hold a set of categories."""
-MAX_CATEGORIES_PER_FEATURE = 32
-MAX_ROW_COUNT_LOG2, ROW_COUNT_QUANTIZATION_LEVELS, MIN_ROW_COUNT_QUANTIZATION_LEVELS = 24, 1024, 64
-"""The encoding of a member's number of rows, on a logarithmic scale up to 2^24.
-
-Very small trees have space for fewer than `MIN_ROW_COUNT_QUANTIZATION_LEVELS` levels, and then sizes are not used.
-"""
-TREE_MERGE_REQUIREMENTS_HINT = (
-    f"Omit `place` at all members, or give each a unique `place` index. Make sure that each has an aggregation weight of "
-    f"1, and that a round has at most {MAX_MEMBER_UPDATES_PER_ROUND} updates."
-)
-ROLL_BACK_TO_PREVIOUS_ROUND_HINT = (
-    f"Roll back to the previous round with `swarmp2p vote rollback`. {TREE_MERGE_REQUIREMENTS_HINT}"
-)
 
 _log = logging.getLogger(__name__)
 
@@ -107,19 +100,73 @@ def swarm_train(
     return learner.booster
 
 
+@simplify_user_facing_errors()
+def load_booster(path: str | Path, which: ModelKind | None = None) -> xgboost.Booster:
+    """Load a swarm's XGBoost model. This needs neither the training data nor the parameters.
+
+    Args:
+        path: A member's home directory, or the `.safetensors` file of an exported model.
+        which: The home's `"best"` or `"latest"` model. The default is that of `load_weights`.
+
+    Returns:
+        The booster, which `save_model` writes in XGBoost's own format.
+
+    Raises:
+        ContentUnavailable: If the file does not exist, or the home has no model yet.
+        SchemaMismatch: If the model is not XGBoost's, has the earlier format, or has a malformed tree.
+        MalformedModel: If the file is damaged.
+
+    Example:
+        ```python
+        risks = load_booster("model.safetensors").predict(xgboost.DMatrix(x))
+        ```
+    """
+    weights = load_weights(path, which, framework="numpy")
+    if not weights.keys() >= {"nodes", "taken"}:
+        raise SchemaMismatch(f"{path} has no XGBoost model.", "Use `load_weights`, or `BoostedModel.load`.")
+    if (description := get_metadata(weights).get(XGBOOST_METADATA_KEY)) is None:
+        raise SchemaMismatch(
+            f"The XGBoost model in {path} does not record its objective and columns.",
+            "Build a TreeLearner as for its training, call learner.set_weights(load_weights(path)), and use "
+            "learner.booster.",
+        )
+    try:
+        layout = BoosterLayout.parse(description)
+        require_matching_shapes(PooledTrees.create(*weights["nodes"].shape[:3]).arrays, weights)
+        trees = PooledTrees.decode(weights)
+        slots = trees.list_slots(layout.outputs)
+        intercept = trees.pool_intercept(layout.outputs, is_multiclass=layout.is_multiclass)
+        if intercept is None:
+            intercept = np.full(layout.outputs, DEFAULT_INTERCEPT, np.float32)
+        return layout.build_booster(trees, slots, intercept, {})
+    except SchemaMismatch:
+        raise
+    except (AttributeError, LookupError, TypeError, ValueError) as error:  # This includes `XGBoostError`.
+        raise MalformedModel(f"The model is damaged: {error!r:.100}.", "Export it again.") from None
+
+
+class _Margins(NamedTuple):
+    """The scores of a site's rows under a model's first trees. Later models only add their further trees."""
+
+    nodes: NDArray[np.uint32]
+    intercept: NDArray[np.float32]
+    values: NDArray[np.float32] | None = None
+
+
 class TreeLearner(LoopModel):
     """An XGBoost learner that adds one tree per batch of the interval to the swarm's merged trees.
 
-    A new tree counts in proportion to its member's share of the rows of the members that added trees in the previous
-    round. In the first round, all trees count equally. Every member must have the weight 1, and the swarm's merge rule
-    must be `weighted_mean`.
+    A new tree counts in proportion to its member's share of the round's rows, or of their sample weights. The first merge
+    pools the members' intercepts in the same way, and the model stores the result. Every member must have the merge
+    weight 1, and the swarm's merge rule must be `weighted_mean`.
 
     Each leaf stands for at least ten rows, thresholds are rounded, and a site leaves out its smaller classes
     (docs/guides/training/xgboost.md).
 
     Args:
         params: The parameters for `xgboost.train`, or an `XGBClassifier` that holds them. They must be the same for all
-            members and limit `max_depth`.
+            members and limit `max_depth`. A `base_score` replaces this member's estimate of the intercept. The
+            defaults of `gamma` and `min_child_weight` are adapted to training at several sites.
         data: This member's training data.
         place: This member's unique index, from 0 to `members - 1`. By default, the swarm or the simulation assigns it.
             Pass it at all members or at none.
@@ -174,10 +221,7 @@ class TreeLearner(LoopModel):
                 MAX_MEMBER_UPDATES_PER_ROUND,
             )
         user_params = params.get_xgb_params() if hasattr(params, "get_xgb_params") else dict(params)
-        # By default, XGBoost would start from the mean of each member's own labels.
-        self._params = {"max_depth": 6, "base_score": 0.5} | {
-            key: value for key, value in user_params.items() if value is not None
-        }
+        self._params = {"max_depth": 6} | {key: value for key, value in user_params.items() if value is not None}
         self._params["seed"] = self._params.pop("random_state", self._params.get("seed", 0))
         _require_supported_params(self._params, data)
         self._row_minimum = RowMinimum(send_small_groups)
@@ -186,28 +230,32 @@ class TreeLearner(LoopModel):
         usable = drop_small_classes(data, self._params, site)
         self._sits_out = usable is None
         self._data = data if usable is None else usable
-        # A tree sees only the share `subsample` of the rows.
-        minimum = math.ceil(site.required / self._params.get("subsample", 1))
-        self._protector = TreeProtector(self._data, minimum) if site.required > 1 else None
+        self._protector = None
+        if site.required > 1:
+            # A tree sees only the share `subsample` of the rows.
+            minimum = math.ceil(site.required / self._params.get("subsample", 1))
+            self._protector = TreeProtector(self._data, minimum, read_learning_rate(self._params))
         self._member_index = place
         self._has_fixed_place = place is not None
         self._evaluate = require_callable("evaluate", evaluate)
-        self._model_template = json.loads(xgboost.train(self._params, data, 1).save_raw("json"))
-        model = self._model_template["learner"]["gradient_booster"]["model"]
-        self._trees_per_step = len(model["trees"])
-        self._columns = _expand_column_names_by_category(data.feature_names, model.get("cats", {}).get("enc"))
-        self._occupied = np.zeros((members, trees * self._trees_per_step), bool)
-        self._nodes = np.zeros((*self._occupied.shape, 2 ** (self._params["max_depth"] + 1) - 1, 3), np.uint32)
-        """Three words for each node of each tree.
-
-        The first is the index of the left child, which the right child follows, or 0 for a leaf. The second is twice
-        the feature index, plus 1 if missing values go left. The third holds the bits of the threshold or of the leaf's
-        value.
-        """
-        self._unmerged = np.zeros_like(self._occupied)
-        """The trees that were trained here since the last merge."""
-        self._scale = 1.0
-        """This member's data size divided by the mean size of the members in the last round."""
+        trial = read_learner_json(xgboost.train(self._params, data, 1))
+        self._layout = BoosterLayout.from_learner_json(trial)
+        self._description = WeightsWithMetadata({}, columns=self._layout.list_inputs(), optional=ADDED_TENSORS)
+        self._description.metadata[XGBOOST_METADATA_KEY] = self._layout.serialize()
+        if self._data is not data:
+            trial = read_learner_json(xgboost.train(self._params, self._data, 1))
+        self._own_intercept = read_intercept(trial)
+        """The intercept from which this member starts if the model has none yet."""
+        self._has_given_intercept = self._params.pop("base_score", None) is not None
+        if self._protector is not None and not self._has_given_intercept:
+            self._own_intercept = self._protector.protect_intercept(self._own_intercept, self._layout.objective["name"])
+        self._site_weight = measure_site(self._data)
+        self._defaults = SiteDefaults(self._params, self._layout.objective["name"], self._data)
+        self._trees = PooledTrees.create(
+            members, trees * self._layout.outputs, 2 ** (self._params["max_depth"] + 1) - 1
+        )
+        self._margins = self._merged_margins = _Margins(self._trees.nodes[0, :0], self._own_intercept)
+        self._has_unmerged_trees = False
 
     @property
     def booster(self) -> xgboost.Booster:
@@ -216,73 +264,14 @@ class TreeLearner(LoopModel):
         Raises:
             SchemaMismatch: If a merged tree is malformed or uses a column that this member lacks.
         """
-        trees = [self._tree_to_json(number, nodes) for number, nodes in enumerate(self._nodes[self._occupied])]
-        if (self._occupied.reshape(-1, self._trees_per_step).sum(axis=1) % self._trees_per_step).any():
-            raise SchemaMismatch(
-                "The aggregated XGBoost model is malformed: a boosting step is missing the tree for one of the classes.",
-                ROLL_BACK_TO_PREVIOUS_ROUND_HINT,
-            )
-        model, steps = (
-            self._model_template["learner"]["gradient_booster"]["model"],
-            range(0, len(trees) + 1, self._trees_per_step),
-        )
-        tree_classes = np.nonzero(self._occupied)[1] % self._trees_per_step
-        model |= {"trees": trees, "tree_info": tree_classes.tolist(), "iteration_indptr": [*steps]}
-        model["gbtree_model_param"]["num_trees"] = str(len(trees))
-        return xgboost.Booster(self._params, model_file=bytearray(json.dumps(self._model_template).encode()))
+        slots = self._trees.list_slots(self._layout.outputs)
+        return self._layout.build_booster(self._trees, slots, self._find_intercept(), self._params)
 
-    def _tree_to_json(self, number: int, nodes: Any) -> dict[str, Any]:
-        """Validate a tree's nodes and convert them to XGBoost's JSON format."""
-        left = nodes[:, 0].astype(np.int64)
-        count = left.max() + 2 if left.any() else 1
-        left, bits = left[:count], nodes[:count, 2].copy()
-        splits = np.where(left, nodes[:count, 1], 0)
-        features = splits & ~np.uint32(CATEGORICAL_SPLIT_FLAG)
-        inner, categorical_nodes = np.flatnonzero(left), np.flatnonzero(splits & np.uint32(CATEGORICAL_SPLIT_FLAG))
-        category_sets = [
-            [category for category in range(MAX_CATEGORIES_PER_FEATURE) if word >> category & 1]
-            for word in map(int, bits[categorical_nodes])
-        ]
-        values = bits.view(np.float32)
-        values[categorical_nodes] = 0
-        children = np.sort(np.concatenate([left[inner], left[inner] + 1]))
-        # XGBoost crashes the process unless every node but the root has exactly one parent.
-        if count > len(nodes) or (left[inner] <= inner).any() or not np.array_equal(children, np.arange(1, count)):
-            raise SchemaMismatch(
-                f"Tree {number} of the aggregated XGBoost model is malformed: its nodes do not form a tree.",
-                ROLL_BACK_TO_PREVIOUS_ROUND_HINT,
-            )
-        if not (np.isfinite(values).all() and all(category_sets)):
-            raise SchemaMismatch(
-                f"Tree {number} of the aggregated XGBoost model is malformed: a node has a non-finite value or "
-                f"an empty set of categories.",
-                ROLL_BACK_TO_PREVIOUS_ROUND_HINT,
-            )
-        if (last_column := int(features.max()) // 2) >= self._data.num_col():
-            raise SchemaMismatch(
-                f"A tree in the aggregated XGBoost model splits on column {last_column}, which the local data "
-                f"does not have: its last column is {self._data.num_col() - 1}.",
-                "Use the same columns, in the same order, at every site.",
-            )
-        parents = np.full(count, 2**31 - 1)
-        parents[left[inner]] = parents[left[inner] + 1] = inner
-        sizes = {"num_feature": self._data.num_col(), "num_nodes": count, "num_deleted": 0, "size_leaf_vector": 1}
-        return {
-            "id": number,
-            "parents": parents.tolist(),
-            "left_children": np.where(left, left, -1).tolist(),
-            "right_children": np.where(left, left + 1, -1).tolist(),
-            "split_indices": (features // 2).tolist(),
-            "default_left": (features % 2).tolist(),
-            "split_conditions": values.tolist(),
-            "split_type": np.isin(np.arange(count), categorical_nodes).astype(int).tolist(),
-            **dict.fromkeys(("base_weights", "loss_changes", "sum_hessian"), [0.0] * count),
-            "categories": [category for category_set in category_sets for category in category_set],
-            "categories_nodes": categorical_nodes.tolist(),
-            "categories_sizes": [*map(len, category_sets)],
-            "categories_segments": [sum(map(len, category_sets[:index])) for index in range(len(category_sets))],
-            "tree_param": {name: str(size) for name, size in sizes.items()},
-        }
+    def _find_intercept(self) -> NDArray[np.float32]:
+        if self._trees.has_earlier_format and not self._has_given_intercept:
+            return np.full_like(self._own_intercept, DEFAULT_INTERCEPT)
+        pooled = self._trees.pool_intercept(self._layout.outputs, is_multiclass=self._layout.is_multiclass)
+        return self._own_intercept if pooled is None else pooled
 
     def use_training_plan(self, plan: TrainingPlan) -> None:
         """Take the place that the swarm assigns, unless `place` was passed. Peers and simulations call this.
@@ -295,7 +284,7 @@ class TreeLearner(LoopModel):
         """
         if self._has_fixed_place:
             return
-        members = len(self._occupied)
+        members = len(self._trees.taken)
         if plan.place >= members:
             raise ConfigError(
                 f"The XGBoost model has space for the trees of {members} members, but this is training member number "
@@ -310,148 +299,115 @@ class TreeLearner(LoopModel):
         return report._replace(has_small_classes=self._sits_out)
 
     def train(self, interval: int) -> None:
-        """Run `interval` boosting steps on local data, or fewer if this member reaches its limit on the number of trees."""
+        """Run `interval` boosting steps on local data, or fewer if this member reaches its limit on the number of trees.
+
+        Raises:
+            ConfigError: If the member has no place, or the model has the earlier format.
+        """
         if self._member_index is None:
             raise ConfigError(
                 "This TreeLearner has no `place`, because no swarm has assigned one.",
                 "To call `train` yourself, pass a `place` that is unique among the members, as in place=0.",
             )
+        if self._trees.has_earlier_format:
+            raise ConfigError(
+                "This XGBoost model has an earlier format without a common intercept, which can be read but no longer "
+                "trained.",
+                "To train again with the same keys and tickets, every member passes the same new name, such as "
+                'experiment="second", without `start_from` or `initial_model`.',
+            )
         if self.report_rows().explain_small_site():  # The loop of `swarm_train` also runs at a member that sits out.
             return
-        for slot in np.flatnonzero(~self._occupied[self._member_index])[:: self._trees_per_step][:interval]:
-            # Each call of XGBoost restarts its random generator, so the same seed would sample the same rows and
-            # columns.
-            seed = int(self._params["seed"]) + 1 + int(slot) * len(self._occupied) + self._member_index
-            extended = xgboost.train(self._params | {"seed": seed}, self._data, 1, xgb_model=self.booster)
-            trees = json.loads(extended.save_raw("json"))["learner"]["gradient_booster"]["model"]["trees"]
-            for tree_slot, tree in enumerate(trees[-self._trees_per_step :], slot):
-                root = read_tree(tree)
-                if self._protector is not None:
-                    root = self._protector.protect(root)
-                _encode_tree(root, self._nodes[self._member_index, tree_slot])
-                self._write_size(self._nodes[self._member_index, tree_slot])
-                self._occupied[self._member_index, tree_slot] = self._unmerged[self._member_index, tree_slot] = True
+        for slot in np.flatnonzero(~self._trees.taken[self._member_index])[:: self._layout.outputs][:interval]:
+            self._boost(self._member_index, int(slot))
 
-    def _size_encoding(self) -> tuple[int, int, int]:
-        """Return the base, the number of digits and the number of quantization levels with which a member's row count
-        is stored in a tree's non-splitting nodes.
+    def _boost(self, member: int, slot: int) -> None:
+        self._margins = margins = self._extend_margins(self._margins)
+        if not self._has_unmerged_trees:
+            self._merged_margins = margins
+        # Each booster restarts XGBoost's random generator, so the same seed would sample the same rows and columns.
+        seed = int(self._params["seed"]) + 1 + slot * len(self._trees.taken) + member
+        params = self._params | {"seed": seed, "base_score": format_intercept(margins.intercept)}
+        others = np.delete(self._trees.list_site_weights(), member).sum()
+        share = self._site_weight / (self._site_weight + float(others))
+        noise = self._defaults.measure_noise(margins.values)
+        params |= self._defaults.choose(share, slot // self._layout.outputs, noise)
+        with _starting_from(self._data, margins.values):
+            booster = xgboost.Booster(params, [self._data])
+            booster.update(self._data, 0)
+        roots = [*map(read_tree, read_learner_json(booster)["gradient_booster"]["model"]["trees"])]
+        if self._protector is not None:
+            roots = [*map(self._protector.protect, roots)]
+        roots = [discount_noise(root, share, noise) for root in roots]
+        self._trees.add(member, roots, self._site_weight, margins.intercept)
+        self._has_unmerged_trees = True
 
-        Level 0 means unknown. The space for each tree has at least 2^max_depth nodes that do not split. Digits stay
-        below twice the number of columns, so that they are valid feature indices.
-        """
-        base = 2 * self._data.num_col()
-        digits = min(2 ** self._params["max_depth"], math.ceil(math.log(ROW_COUNT_QUANTIZATION_LEVELS, base)))
-        return base, digits, min(base**digits, ROW_COUNT_QUANTIZATION_LEVELS)
-
-    def _own_size_level(self) -> int:
-        levels = self._size_encoding()[2]
-        return 1 + round(min(1.0, math.log2(max(1, self._data.num_row())) / MAX_ROW_COUNT_LOG2) * (levels - 2))
-
-    def _write_size(self, nodes: Any) -> None:
-        base, digits, _ = self._size_encoding()
-        level, free = self._own_size_level(), np.flatnonzero(nodes[:, 0] == 0)
-        nodes[free[-digits:], 1] = [level // base**digit % base for digit in range(digits)]
-
-    def _relative_size(self, merged_last: Any) -> float:
-        """Return this member's number of training rows divided by the mean number of rows of the members whose trees
-        are marked in `merged_last`.
-        """
-        base, digits, levels = self._size_encoding()
-        if levels < MIN_ROW_COUNT_QUANTIZATION_LEVELS:
-            return 1.0
-        size_levels = [self._own_size_level()]
-        for member_index in np.flatnonzero(merged_last.any(axis=1)):
-            nodes = self._nodes[member_index, np.flatnonzero(merged_last[member_index])[-1]]
-            level = sum(int(word) * base**digit for digit, word in enumerate(nodes[nodes[:, 0] == 0, 1][-digits:]))
-            if member_index != self._member_index and 0 < level < levels:
-                size_levels.append(level)
-        ratios = [2 ** ((level - size_levels[0]) * MAX_ROW_COUNT_LOG2 / (levels - 2)) for level in size_levels]
-        return float(len(ratios) / sum(ratios))
+    def _extend_margins(self, known: _Margins) -> _Margins:
+        """Return the margins under all trees. Those that `known` includes are not applied again."""
+        slots = self._trees.list_slots(self._layout.outputs)
+        nodes = self._trees.nodes[slots[:, 0], slots[:, 1]]
+        intercept = self._find_intercept()
+        if not (np.array_equal(known.intercept, intercept) and np.array_equal(known.nodes, nodes[: len(known.nodes)])):
+            known = _Margins(nodes[:0], intercept)
+        if len(known.nodes) == len(nodes):
+            return known
+        booster = self._layout.build_booster(self._trees, slots[len(known.nodes) :], intercept, self._params)
+        with _starting_from(self._data, known.values):
+            return _Margins(nodes, intercept, booster.predict(self._data, output_margin=True, validate_features=False))
 
     def evaluate(self) -> Any:
         """Return the result of the evaluation function for the current booster, or `None` if there is no function."""
         return None if self._evaluate is None else self._evaluate(self.booster)
 
     def get_weights(self) -> dict[str, Any]:
-        """Return the nodes of all trees, and flags for the tree positions in use, as integer tensors.
-
-        They are multiplied by `SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN`, so that their average across members is still an exact
-        integer.
-        """
-        nodes = self._nodes.copy()
-        nodes[..., 2].view(np.float32)[(nodes[..., 0] == 0) & self._unmerged[..., None]] *= self._scale
-        weights = {
-            "nodes": nodes.astype(np.int64) * SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN,
-            "taken": self._occupied.astype(np.int64) * SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN,
-        }
-        return WeightsWithMetadata(weights, columns=self._columns)
+        """Return all trees as integer tensors, whose mean across members can be undone."""
+        return self._description.with_weights(self._trees.encode())
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
-        """Load all members' trees from the averaged tensors, undoing the division that the averaging applied.
-
-        A tree that was in one of n updates arrives divided by n, with `SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN` / n in the tensor
-        `taken`.
+        """Load all members' trees and their intercept.
 
         Args:
-            weights: The merged tensors `nodes` (the encoded trees) and `taken` (the tree positions in use).
+            weights: The merged tensors.
 
         Raises:
             SchemaMismatch: If the tensors belong to a different model or were not merged exactly.
         """
-        WeightsWithMetadata({}, columns=self._columns).require_same_meaning(weights)
-        require_matching_shapes({"nodes": self._nodes, "taken": self._occupied}, weights)
-        taken = weights["taken"]
-        divisor = np.where(taken > 0, taken, SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN)
-        nodes, remainder = np.divmod(weights["nodes"], divisor[..., None, None])
-        if (SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN % divisor).any() or remainder.any():
-            raise SchemaMismatch(
-                "The members' XGBoost trees cannot be recovered exactly from the aggregated model.",
-                TREE_MERGE_REQUIREMENTS_HINT,
-            )
-        self._occupied, self._nodes = taken > 0, nodes.astype(np.uint32)
-        leaves = (self._nodes[..., 0] == 0) & self._occupied[..., None]
-        values = self._nodes[..., 2].view(np.float32)
-        values[leaves] /= np.broadcast_to((SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN // divisor)[..., None], leaves.shape)[
-            leaves
-        ]
-        self._unmerged[...] = False
-        self._scale = self._relative_size(divisor < SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN)
+        self._description.require_same_meaning(weights)
+        self._require_same_objective(get_metadata(weights))
+        expected = PooledTrees.create(*self._trees.nodes.shape[:3]).arrays
+        if weights.keys().isdisjoint(ADDED_TENSORS):
+            expected = {name: array for name, array in expected.items() if name not in ADDED_TENSORS}
+        require_matching_shapes(expected, weights)
+        self._trees = PooledTrees.decode(weights)
+        self._margins = self._merged_margins
+        self._has_unmerged_trees = False
+
+    def _require_same_objective(self, metadata: Mapping[str, str]) -> None:
+        own = self._layout.objective["name"]
+        match parse_json_object(metadata.get(XGBOOST_METADATA_KEY, "{}")):
+            # The two multiclass objectives train the same trees.
+            case {"objective": {"name": str(saved)}} if {saved, own} not in (
+                {own},
+                {"multi:softmax", "multi:softprob"},
+            ):
+                raise SchemaMismatch(
+                    f"The model has the objective {saved!r:.40}, but this learner has {own!r}.",
+                    "Pass the parameters of the training. To predict, call `load_booster`, which needs none.",
+                )
 
 
-def _expand_column_names_by_category(columns: Sequence[str] | None, encodings: Any) -> Sequence[str] | None:
-    """Return the column names, with each categorical column expanded to names such as `ward=surgery`.
-
-    Trees refer to both columns and categories by position.
-
-    Args:
-        columns: The feature names.
-        encodings: The category encoding of each column, as stored in an XGBoost model.
-    """
-    if not columns or not encodings:
-        return columns
-    names = []
-    for column, encoding in zip(columns, encodings, strict=True):
-        values = encoding["values"]
-        if "offsets" in encoding:  # String categories are concatenated in one array of signed bytes.
-            text_bytes = np.array(values, np.int8).tobytes()
-            values = [text_bytes[begin:end].decode(errors="replace") for begin, end in pairwise(encoding["offsets"])]
-        names += [f"{column}={value}" for value in values] or [column]
-    return names
-
-
-def _encode_tree(root: Leaf | Split, nodes: Any) -> None:
-    """Write a tree into `nodes`, which are numbered from the root."""
-    nodes[...] = 0
-    order = [root]
-    for index, node in enumerate(order):  # The loop appends the children of each split.
-        if isinstance(node, Leaf):
-            nodes[index, 2] = np.float32(node.value).view(np.uint32)
-            continue
-        nodes[index] = len(order), 2 * node.column + node.missing_go_left, np.float32(node.threshold).view(np.uint32)
-        order += [node.left, node.right]
-        if node.categories is not None:
-            nodes[index, 1] |= CATEGORICAL_SPLIT_FLAG
-            nodes[index, 2] = sum(1 << category for category in node.categories)
+@contextmanager
+def _starting_from(data: xgboost.DMatrix, margins: NDArray[np.float32] | None) -> Iterator[None]:
+    """Make XGBoost add to `margins` instead of the intercept or the user's own `base_margin`, which they include."""
+    if margins is None:
+        yield
+        return
+    own = data.get_base_margin()
+    data.set_base_margin(margins)
+    try:
+        yield
+    finally:
+        data.set_base_margin(own.reshape(margins.shape) if own.size else own)
 
 
 def _require_supported_params(params: Mapping[str, Any], data: xgboost.DMatrix) -> None:

@@ -10,12 +10,8 @@ import pandas
 import pytest
 import xgboost
 
-from swarmp2p.adapters.xgboost import (
-    CATEGORICAL_SPLIT_FLAG,
-    SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN,
-    TreeLearner,
-    swarm_train,
-)
+from swarmp2p.adapters.xgboost import TreeLearner, swarm_train
+from swarmp2p.adapters.xgboost_trees import CATEGORICAL_SPLIT_FLAG, SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.weights_description import COLUMN_NAMES_METADATA_KEY, compare_model_metadata
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
@@ -62,12 +58,12 @@ def test_single_member_matches_xgboost_train() -> None:
     alone.train(2)
     alone.train(9)  # there is room for 4
     data = xgboost.DMatrix(X[::MEMBERS], Y[::MEMBERS])
-    np.testing.assert_array_equal(margin(alone.booster), margin(xgboost.train(PARAMS | {"base_score": 0.5}, data, 4)))
+    np.testing.assert_array_equal(margin(alone.booster), margin(xgboost.train(PARAMS, data, 4)))
 
 
 def test_members_have_the_same_model_after_one_misses_a_round() -> None:
     """Each merge adds the mean of the new trees' margins, and leaves earlier trees unchanged."""
-    learners = [learner(place) for place in range(MEMBERS)]
+    learners = [learner(place, base_score=0.5) for place in range(MEMBERS)]
     before = np.zeros(len(X))
     for present in (learners, learners[1:]):
         for each in present:
@@ -141,7 +137,7 @@ def test_every_tree_method_matches_xgboost_train(params: dict[str, Any]) -> None
     params |= {"gamma": 0.5}
     alone = learner(0, exact=True, **params)
     alone.train(4)
-    whole = xgboost.train(PARAMS | {"base_score": 0.5} | params, xgboost.DMatrix(X[::MEMBERS], Y[::MEMBERS]), 4)
+    whole = xgboost.train(PARAMS | params, xgboost.DMatrix(X[::MEMBERS], Y[::MEMBERS]), 4)
     np.testing.assert_array_equal(margin(alone.booster), margin(whole))
 
 
@@ -165,7 +161,7 @@ def test_multiclass_model_with_categorical_features_matches_xgboost_train() -> N
         {"ward": pandas.Categorical(chance.choice(list("abcdefgh"), 300)), "age": chance.normal(size=300)}
     )
     y = (table.ward.cat.codes % 3).where(table.age > -1, 0)
-    params = {"objective": "multi:softprob", "num_class": 3, "max_depth": 4, "max_cat_to_onehot": 1, "base_score": 0.5}
+    params = {"objective": "multi:softprob", "num_class": 3, "max_depth": 4, "max_cat_to_onehot": 1}
     data = xgboost.DMatrix(table, y, enable_categorical=True)
     learners = [TreeLearner(params, data, place=place, members=2, trees=3, send_small_groups=True) for place in (0, 1)]
     learners[0].train(3)
@@ -219,7 +215,7 @@ def test_swarm_train_matches_xgboost_train_and_rejects_a_second_run(tmp_path: Pa
         model = train(send_small_groups=True)
         with pytest.raises(ConfigError, match="already completed a training run in this swarm"):
             train()
-    np.testing.assert_array_equal(margin(model), margin(xgboost.train(PARAMS | {"base_score": 0.5}, data, 2)))
+    np.testing.assert_array_equal(margin(model), margin(xgboost.train(PARAMS, data, 2)))
 
 
 def test_string_place_and_ndarray_data_are_rejected() -> None:
@@ -268,31 +264,22 @@ def test_members_are_weighted_by_row_count(depth: int) -> None:
     assert history.metric == pytest.approx(np.concatenate(labels).sum(), rel=0.1)
 
 
-def test_encoded_dataset_sizes_are_compatible_with_earlier_releases() -> None:
-    """Earlier releases validate the column index of every node, and send no dataset size themselves."""
-    small, large = learner(0), TreeLearner(PARAMS, xgboost.DMatrix(X, Y), place=1, members=MEMBERS, trees=4)
-    for each in (small, large):
-        each.train(1)
-    merged = mean([small, large])
-    assert merged.keys() == {"nodes", "taken"}
-    assert (merged["nodes"][..., 1] // (SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN // 2) // 2).max() < X.shape[1]
-
-    def step_size(weights: dict[str, Any]) -> float:
-        small.set_weights(weights)
-        before = margin(small.booster)
-        small.train(1)
-        trained = margin(small.booster) - before
-        small.set_weights(small.get_weights())
-        return float(np.median((margin(small.booster) - before) / trained))
-
-    assert step_size(merged) == pytest.approx(60 / 120, rel=0.02)
-    merged["nodes"][..., 1][merged["nodes"][..., 0] == 0] = 0
-    assert step_size(merged) == pytest.approx(1)
+def test_a_tree_counts_by_its_sites_share_even_after_the_others_have_finished() -> None:
+    params = PARAMS | {"base_score": 0.5}
+    small = TreeLearner(params, xgboost.DMatrix(X[:60], Y[:60]), place=0, members=2, trees=2)
+    large = TreeLearner(params, xgboost.DMatrix(X[:60], Y[:60], weight=np.full(60, 3)), place=1, members=2, trees=2)
+    large.train(2)
+    small.set_weights(large.get_weights())
+    before = margin(small.booster)
+    small.train(1)
+    step = margin(small.booster) - before
+    small.set_weights(mean([small, large]))
+    np.testing.assert_allclose(margin(small.booster) - before, step / 4, atol=1e-6)
 
 
 @pytest.mark.parametrize("params", [{"gamma": 0.5}, {"gamma": 2}, {"gamma": 5}, {"gamma": 1000}])
 def test_pruned_trees_predict_as_in_xgboost(params: dict[str, Any]) -> None:
-    params = PARAMS | params | {"tree_method": "exact", "max_depth": 6, "base_score": 0.5}
+    params = PARAMS | params | {"tree_method": "exact", "max_depth": 6}
     data = xgboost.DMatrix(X, X[:, 0] + X[:, 2] * X[:, 3] > 0)
     pruned = TreeLearner(params, data, place=0, members=1, trees=8, send_small_groups=True)
     pruned.train(8)

@@ -312,6 +312,33 @@ def search_trees(view: View, reader, rows: np.ndarray) -> list[str]:
     return sorted(leaks)
 
 
+def search_numeric_trees(objective: str, **options) -> list[str]:
+    """Search the intercept and the covers that a site sends. With these objectives, a cover is a number of rows."""
+    import xgboost
+
+    from swarmp2p.adapters.xgboost import TreeLearner
+
+    x, _ = draw_site(2, 151)
+    y = 100 + 10 * x[:, 0]
+    if objective == "reg:squarederror":  # The mean would be about one patient's outcome, divided by the rows.
+        y = np.zeros(len(x), np.float32)
+        y[7:9] = 1234.5, 1e-5
+    learner = TreeLearner({"objective": objective}, xgboost.DMatrix(x, y), place=0, members=1, trees=3, **options)
+    learner.train(3)
+    model = json.loads(learner.booster.save_raw("json"))["learner"]
+    (intercept,) = json.loads(model["learner_model_param"]["base_score"])
+    leaks = set()
+    if np.isclose(y[y != 0, None], [intercept, intercept * len(y)], rtol=1e-6).any():
+        leaks.add("the intercept gives a patient's outcome")
+    trees = model["gradient_booster"]["model"]["trees"]
+    leaves = learner.booster.predict(xgboost.DMatrix(x), pred_leaf=True).astype(int).T
+    for tree, reached in zip(trees, leaves, strict=True):
+        nodes, counts = np.unique(reached, return_counts=True)
+        if ((np.array(tree["sum_hessian"])[nodes] == counts) & (counts % 10 > 0) & (counts < 100)).any():
+            leaks.add("a cover gives a leaf's exact number of patients")
+    return sorted(leaks)
+
+
 def find_learner_leaks(learner: str, case: str, codec: str | None = None) -> list[str]:
     """Return what the reader learns about the victim's few rows."""
     tables, secret = plant(case)
