@@ -31,6 +31,7 @@ if sys.version_info < (3, 11):  # noqa: UP036  # A source checkout can be run wi
 from swarmp2p.core.version import VERSION as _VERSION
 
 if TYPE_CHECKING:
+    from swarmp2p.adapters.extra_state import load_extra_state
     from swarmp2p.adapters.lightning import SwarmLightningCallback
     from swarmp2p.adapters.swarm_scaler import swarm_scaler
     from swarmp2p.adapters.torch import SwarmCallback, save_initial_model
@@ -111,6 +112,7 @@ __all__ = [
     "Terms",
     "TorchLearner",
     "WrongChain",
+    "load_extra_state",
     "load_model",
     "load_weights",
     "partition_indices",
@@ -139,6 +141,7 @@ _MODULE_BY_EXPORTED_NAME = (
         "Terms": "swarmp2p.peer.hosting.keywords",
         "TorchLearner": "swarmp2p.adapters.torch_learner",
         "register_checkpoint": "swarmp2p.sandbox.script_api",
+        "load_extra_state": "swarmp2p.adapters.extra_state",
         "load_model": "swarmp2p.project.trained_model",
         "load_weights": "swarmp2p.peer.files.saved_models",
         "run_statistics": "swarmp2p.statistics.analyses.program",

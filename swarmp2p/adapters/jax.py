@@ -9,6 +9,7 @@ from typing import Any, TypeVar, Unpack
 import jax
 import numpy as np
 
+from swarmp2p.adapters.extra_state import ExtraState
 from swarmp2p.adapters.jax_leaves import Leaf, Role, find_layer_without_statistics, is_nnx_module, list_leaves
 from swarmp2p.adapters.keywords import LoopKeywords
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
@@ -156,13 +157,16 @@ def load_pytree(like: Tree, source: str | Path | Mapping[str, Any]) -> Tree:
     return loaded
 
 
-def save_initial_model(weights: Any, path: str | Path, *, method: str = "auto", **names: Any) -> None:
+def save_initial_model(
+    weights: Any, path: str | Path, *, method: str = "auto", extra_state: Any = None, **names: Any
+) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
 
     Args:
         weights: The model, in the form that the members pass to their callbacks.
         path: The file to write.
         method: The swarm's training method, `"auto"` or `"fedavg"`.
+        extra_state: The fitted state outside the model that the members pass to their callbacks.
         **names: The `columns`, `classes` and `vocabulary` (a tokenizer, or words in order) that all members must have
             in common.
     """
@@ -170,6 +174,7 @@ def save_initial_model(weights: Any, path: str | Path, *, method: str = "auto", 
     adapter.warn_if_statistics_are_missing()
     model = adapter if require_general_method(method, "JAX").is_plain else AutoModel(adapter)
     write_weights(WeightsWithMetadata(model.get_weights(), **names), path, untrained=model.untrained())
+    ExtraState(extra_state).add_to_file(path)
 
 
 class SwarmCallback:

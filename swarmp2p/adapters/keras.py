@@ -14,6 +14,7 @@ import keras
 import ml_dtypes
 import numpy as np
 
+from swarmp2p.adapters.extra_state import ExtraState
 from swarmp2p.adapters.frozen_tensors import FINGERPRINT_SAMPLE_SIZE, FrozenTensorCheck, TensorFingerprint
 from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     accepted_callback_keyword_names,
@@ -277,7 +278,13 @@ class KerasModel:
 
 
 def save_initial_model(
-    model: keras.Model, path: str | Path, share: SharedTensorSelector = None, *, method: str = "auto", **names: Any
+    model: keras.Model,
+    path: str | Path,
+    share: SharedTensorSelector = None,
+    *,
+    method: str = "auto",
+    extra_state: Any = None,
+    **names: Any,
 ) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
 
@@ -289,6 +296,7 @@ def save_initial_model(
         path: The file to write.
         share: The tensors to share, by default all. Every member must pass the same value to its callback.
         method: The swarm's training method, `"auto"` or `"fedavg"`.
+        extra_state: The fitted state outside the model that the members pass to their callbacks.
         **names: The `columns`, `classes` and `vocabulary` (a tokenizer, or words in order) that all members must have
             in common.
 
@@ -297,6 +305,7 @@ def save_initial_model(
     """
     adapter = KerasModel(lambda: model, share, names=names, method=method)
     write_weights(adapter.get_weights(), path, untrained=adapter.untrained())
+    ExtraState(extra_state).add_to_file(path)
 
 
 class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras has no types

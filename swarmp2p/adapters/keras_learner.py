@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.adapters.earlier_batches import skip_earlier_batches
+from swarmp2p.adapters.extra_state import ExtraState
 from swarmp2p.adapters.keras import KerasModel
 from swarmp2p.adapters.row_minimum import RowMinimum
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
@@ -30,6 +31,7 @@ class KerasLearner(KerasModel):
         share: The tensors to share with the swarm, by default all.
         method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
             swarm's (see docs/guides/training/non-iid-data.md).
+        extra_state: Fitted state outside the model, such as a normalizer, as in `TrainingLoop`.
         send_small_groups: Whether this member consents to updates from fewer than ten rows, which can reveal them (see
             docs/guides/training/small-sites.md).
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`.
@@ -54,6 +56,7 @@ class KerasLearner(KerasModel):
         validation_data: tuple[Any, Any] | None = None,
         share: SharedTensorSelector = None,
         method: str | None = None,
+        extra_state: Any = None,
         send_small_groups: bool = False,
         **names: Any,
     ) -> None:
@@ -66,6 +69,7 @@ class KerasLearner(KerasModel):
         self._batches = _shuffled_batches(y, batch_size)
         self._batch_size = batch_size
         self._row_minimum = RowMinimum(send_small_groups)
+        self._extra_state = ExtraState(extra_state, self.report_rows)
         self._has_plan = False
         self._validation_data = validation_data
 
@@ -107,18 +111,24 @@ class KerasLearner(KerasModel):
         """Return the rows behind the next update. Peers and simulations call this."""
         return self._row_minimum.report(len(self._y))
 
+    def get_weights(self) -> dict[str, Any]:
+        """Return copies of the shared variables and of the extra state as NumPy arrays, by name."""
+        weights: dict[str, Any] = self._extra_state.add_to(super().get_weights())
+        return weights
+
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights into the shared variables.
 
         Raises:
             SchemaMismatch: If a required array is missing or has a different shape.
         """
-        super().set_weights(weights)
+        super().set_weights(self._extra_state.take_from(weights))
         self._row_minimum.on_model_loaded()
 
     def train(self, interval: int) -> None:
         """Train the model for `interval` optimizer steps."""
         self.before_training()
+        self._extra_state.before_training()
         for _ in range(interval * self.batches_per_step):
             self._require_samples()
             rows = next(self._batches)

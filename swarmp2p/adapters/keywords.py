@@ -43,6 +43,7 @@ class LoopKeywords(OpenKeywords, _HpeKeywords, total=False):
     approve: Callable[[Terms], bool] | None
     experiment: str | None
     allow_validator: bool
+    extra_state: Any
     predict: PredictFunction | None
     timeout: float | None
     on_train_end: PostTrainingParticipationMode | None

@@ -7,6 +7,7 @@ from typing import Any, Unpack
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.adapters.extra_state import NO_EXTRA_STATE, ExtraState
 from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.row_minimum import RowMinimum, rows_in_weight
 from swarmp2p.adapters.tensor_selection import require_callable, require_callback_argument, require_matching_shapes
@@ -59,18 +60,25 @@ class ArrayDictModel(LoopModel):
             SchemaMismatch: If an array is unknown to this model or has a different shape.
         """
         self._description.require_same_meaning(weights)
-        if unknown := sorted(weights.keys() - self.weights.keys()):
-            raise SchemaMismatch(
-                f"The received weights contain the array {unknown[0]}, which the local model does not have.",
-                f"Use the same array names at every site. The local model has: {', '.join(self.weights):.200}.",
-            )
-        require_matching_shapes({name: self.weights[name] for name in weights}, weights)
-        for name, value in weights.items():
-            current = self.weights[name]
-            if isinstance(current, np.ndarray) and current.flags.writeable:
+        self._write_arrays(weights)
+
+    def _write_arrays(self, arrays: Mapping[str, Any]) -> None:
+        """Write merged arrays, or the result of a step. A step may take microseconds, so the usual case is checked first."""
+        own = self.weights
+        for name, value in arrays.items():
+            if name not in own:
+                raise SchemaMismatch(
+                    f"The received weights contain the array {name}, which the local model does not have.",
+                    f"Use the same array names at every site. The local model has: {', '.join(own):.200}.",
+                )
+            if getattr(own[name], "shape", ()) != getattr(value, "shape", None):
+                require_matching_shapes({name: own[name]}, arrays)
+        for name, value in arrays.items():
+            current = own[name]
+            if not (isinstance(current, np.ndarray) and current.flags.writeable):
+                own[name] = value
+            elif current is not value:
                 np.copyto(current, value)
-            else:
-                self.weights[name] = value
 
 
 class SwarmCallback(TrainingLoop):
@@ -122,6 +130,7 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
             count equally.
         method: The training method of a new swarm. Pass `"auto"` if gradients train the weights, and none of them is a sum
             or a count. A joining member takes the swarm's (see docs/guides/training/non-iid-data.md).
+        extra_state: Fitted state outside the model, such as a normalizer, as in `TrainingLoop`.
         send_small_groups: Whether this member consents to updates from fewer than ten rows, which can reveal them (see
             docs/guides/training/small-sites.md).
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`.
@@ -138,6 +147,7 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
     # A stored pickle may lack these attributes.
     _is_unweighted = True
     _row_minimum = RowMinimum()
+    _extra_state = NO_EXTRA_STATE
 
     def __init__(
         self,
@@ -147,6 +157,7 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
         evaluate: Callable[[MutableMapping[str, Any]], Any] | None = None,
         weight: int | None = None,
         method: str = "fedavg",
+        extra_state: Any = None,
         send_small_groups: bool = False,
         **names: Any,
     ) -> None:
@@ -156,12 +167,13 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
         self.weight = 1 if weight is None else weight
         self._is_unweighted = weight is None
         self._row_minimum = RowMinimum(send_small_groups)
+        self._extra_state = ExtraState(extra_state, self.report_rows)
         if method != "fedavg":  # A subclass may have an attribute `method` of its own.
             self.use_method(method)
 
     def view_weights(self) -> dict[str, NDArray[Any]]:
-        """Return the arrays by name, without copying them, together with the training method's tensors."""
-        weights: dict[str, NDArray[Any]] = self._add_method_tensors(super().view_weights())
+        """Return the arrays by name, without copying them, together with the tensors of the method and the extra state."""
+        weights: dict[str, NDArray[Any]] = self._extra_state.add_to(self._add_method_tensors(super().view_weights()))
         return weights
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
@@ -170,7 +182,7 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
         Raises:
             SchemaMismatch: If an array is unknown to this model or has a different shape.
         """
-        super().set_weights(self._take_method_tensors(weights))
+        super().set_weights(self._take_method_tensors(self._extra_state.take_from(weights)))
 
     def report_rows(self) -> RowReport:
         """Return the rows behind the next update. Peers and simulations call this."""
@@ -184,11 +196,12 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
             ConfigError: If the step function returns a list, a tuple or an array instead of arrays by name.
         """
         GeneralMethods.before_training(self)
+        self._extra_state.before_training()
         for _ in range(interval):
             step_result = self._step(self.weights)
             if isinstance(step_result, Mapping):
                 self.trained_tensors = frozenset()  # A step that returns its arrays cannot lose one by mistake.
-                self.set_weights(step_result)
+                self._write_arrays(step_result)
             elif isinstance(step_result, list | tuple) or bool(getattr(step_result, "shape", ())):
                 raise ConfigError(
                     f"The `step` function returned a {type(step_result).__name__} instead of a dict of named arrays.",

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from swarmp2p.adapters.extra_state import ExtraState
 from swarmp2p.adapters.row_minimum import RowMinimum
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector, require_callable
 from swarmp2p.adapters.torch_batches import cycle_batches
@@ -50,6 +51,7 @@ class TorchLearner(TorchModel):
         optimizer: The optimizer that `step` uses. Only `privacy`, `"fedprox"`, `"scaffold"` and `"ditto"` need it.
         method: The training method. By default, a new swarm gets `"auto"`, and a member takes that of its swarm. For
             `"fedavg"`, `"fedprox"`, `"scaffold"`, `"ditto"` and `"fedbn"`, see docs/guides/training/non-iid-data.md.
+        extra_state: Fitted state outside the model, such as a normalizer, as in `TrainingLoop`.
         send_small_groups: Whether this member consents to updates from fewer than ten rows, which can reveal them (see
             docs/guides/training/small-sites.md).
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`. The classes of a dataset such as
@@ -82,6 +84,7 @@ class TorchLearner(TorchModel):
         privacy: PrivacyBudget | None = None,
         optimizer: torch.optim.Optimizer | None = None,
         method: str | None = None,
+        extra_state: Any = None,
         send_small_groups: bool = False,
         **names: Any,
     ) -> None:
@@ -95,6 +98,8 @@ class TorchLearner(TorchModel):
         self._rows = RowCounter()
         self._known_rows = KnownRows()
         self._row_minimum = RowMinimum(send_small_groups)
+        self._extra_state = ExtraState(extra_state, self.report_rows)
+        self._extra_state.refuse_privacy_budget(privacy)
         optimizer = unwrap_optimizer(optimizer)
         self._fixed_weight = weight
         if weight is None:
@@ -221,13 +226,18 @@ class TorchLearner(TorchModel):
         """Return the rows behind the next update. Peers and simulations call this."""
         return self._row_minimum.report(self._known_rows.count(self._loader))
 
+    def describe_weights(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Return the shared `tensors` as an update, with the tensors of the training method and of the extra state."""
+        weights: dict[str, torch.Tensor] = self._extra_state.add_to(super().describe_weights(tensors), torch.from_numpy)
+        return weights
+
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights into the module.
 
         Raises:
             SchemaMismatch: If their names differ from those of the shared tensors, or they describe another model.
         """
-        super().set_weights(weights)
+        super().set_weights(self._extra_state.take_from(weights))
         self._row_minimum.on_model_loaded()
 
     def train(self, interval: int) -> PartialTrainingResult | None:
@@ -245,6 +255,7 @@ class TorchLearner(TorchModel):
         """
         self._modes.enter_training()
         self.before_training()
+        self._extra_state.before_training()
         if self._is_dataset_emptied():
             return PartialTrainingResult(0)
         steps = 0

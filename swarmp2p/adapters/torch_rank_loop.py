@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from multiformats import CID
 
+from swarmp2p.adapters.extra_state import load_on_all_ranks
 from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, world_size
 from swarmp2p.adapters.torch_replicas import DataParallelReplicaGroup
@@ -87,6 +88,7 @@ class MultiRankTrainingLoop(TrainingLoop):
             options["on_round"] = lambda _: report_on_all_ranks(self._reported_rounds - 1)
         on_reset = require_callable("on_reset", options.get("on_reset"))
         options["on_reset"] = replicas.on_all_ranks("on_reset", on_reset or (lambda: None))
+        options["extra_state"] = load_on_all_ranks(options.get("extra_state"), replicas.on_all_ranks)
         initialize = partial(super().__init__, manifest, replicas, **options)
         if not replicas.is_rank_zero:
             self._mirrored = _LoopState()
@@ -193,6 +195,7 @@ def _require_same_arguments(replicas: DataParallelReplicaGroup, model: TorchMode
             "Pass the number of training samples of all ranks together, not that of one rank.",
         ),
         "`model`, `share` or `method`": (model.layout(), "Build the same model and pass the same values on all ranks."),
+        "`extra_state`": (options.get("extra_state") is None, "Pass it on all ranks."),
         **{
             f"`{name}`": (options.get(name) is None, "Pass the function on all ranks, because all of them call it.")
             for name in ("evaluate", "predict")

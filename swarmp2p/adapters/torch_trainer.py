@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import torch
 
+from swarmp2p.adapters.extra_state import load_on_all_ranks
 from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     accepted_callback_keyword_names,
     translate_hpe_arguments,
@@ -170,6 +171,7 @@ class BaseTrainerSwarmCallback:
             options["evaluate"] = None if evaluate is None else loop_model.evaluate
             if (on_reset := options.get("on_reset")) is not None:
                 options["on_reset"] = loop_model.on_all_ranks("on_reset", on_reset)
+            options["extra_state"] = load_on_all_ranks(options.get("extra_state"), loop_model.on_all_ranks)
             if (predict := options.get("predict")) is not None:
                 options["predict"] = loop_model.predict_on_all_ranks(predict)
 

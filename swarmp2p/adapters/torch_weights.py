@@ -13,6 +13,7 @@ from typing import Any, cast
 import torch
 from torch.nn.modules.loss import _Loss
 
+from swarmp2p.adapters.extra_state import ExtraState
 from swarmp2p.adapters.frozen_tensors import FrozenTensorCheck
 from swarmp2p.adapters.tensor_selection import (
     NormalizationRunningStatistics,
@@ -557,6 +558,7 @@ def save_initial_model(
     share: SharedTensorSelector = None,
     *,
     method: str = "auto",
+    extra_state: Any = None,
     **names: Any,
 ) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
@@ -573,6 +575,7 @@ def save_initial_model(
         path: The file to write.
         share: The tensors to share, by default all. Every member must pass the same value to its callback.
         method: The swarm's training method (see docs/guides/training/non-iid-data.md).
+        extra_state: The fitted state outside the model that the members pass to their callbacks.
         **names: The `columns`, `classes` and `vocabulary` (a tokenizer, or words in order) that all members must have
             in common.
 
@@ -593,6 +596,7 @@ def save_initial_model(
     else:
         weights = adapter.get_weights() if needs_all_ranks else adapter.view_weights()  # Shards may exceed one GPU.
         write_initial_model(weights, path, untrained=adapter.untrained())
+        ExtraState(extra_state).add_to_file(path)
     if needs_all_ranks:
         torch.distributed.barrier()
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from swarmp2p.common.files import pwrite_all
 from swarmp2p.core.tensor_schema import ModelFileSchema
-from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, non_trainable_tensor_names
+from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, is_state_tensor, non_trainable_tensor_names
 from swarmp2p.ml.merge.chunk_layout import (
     MemoryMappedModelFile,
     TensorElementReader,
@@ -51,14 +51,15 @@ class UpdateNorms:
 def tensor_roles(schema: ModelFileSchema) -> Mapping[str, TensorRole]:
     """Return the role of each tensor that may be scaled.
 
-    Integers and bools have none. Nor do a feature scaler's floats, whose meaning depends on its integers.
+    Integers and bools have none. Nor do a feature scaler's floats, whose meaning depends on its integers, or
+    those of the extra state, which have the data's units.
     """
     names = schema.by_name().keys()
     # Without a list, biases would count as non-trainable.
     untrained = non_trainable_tensor_names(schema) if NON_TRAINABLE_METADATA_KEY in schema.metadata else frozenset()
     roles = {}
     for tensor in schema.tensors:
-        if tensor.dtype not in FLOATS or is_scaler_tensor(tensor.name, names):
+        if tensor.dtype not in FLOATS or is_scaler_tensor(tensor.name, names) or is_state_tensor(tensor.name):
             continue
         if _RUNNING_STATISTIC_PATTERN.search(tensor.name):
             roles[tensor.name] = TensorRole.RUNNING_STATISTICS

@@ -11,6 +11,7 @@ from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.auto_method.model_files import match_method
 from swarmp2p.ml.auto_method.momentum import effective_apply_rule
+from swarmp2p.ml.extra_state import add_state_tensors, find_state_tensors
 from swarmp2p.ml.merge.apply_rules import check_training_during_merge_allowed, parse_model_adoption_rule
 from swarmp2p.ml.merge.genesis import initial_model_file, validated_initial_model_schema
 from swarmp2p.ml.merge.registry import require_rule_suits_update_codec, rule_from_draft
@@ -141,6 +142,7 @@ def _prepare_initial_model_file(
         write_initial_model(learner_weights, target, untrained, keeps_aliases=True)
     else:  # The given weights may lack optional tensors.
         write_initial_model(initial_model, target, untrained and initial_model.keys() & untrained, keeps_aliases=True)
+    model = add_state_tensors(model, find_state_tensors(learner_weights), target)
     return match_method(model, infer_weights_schema(learner_weights), target, untrained)
 
 

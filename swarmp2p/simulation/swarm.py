@@ -14,9 +14,11 @@ from typing import Any
 from swarmp2p.common.files import link_or_copy
 from swarmp2p.control.terms.manifest import Metric, ModelValidationDisclosureMode
 from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.ml.extra_state import move_state_to_header
 from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.tensors import ArrayFramework, read_weights
 from swarmp2p.ml.merge.training_methods import parse_training_method
+from swarmp2p.ml.merge.weights_description import with_extra_state
 from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.ml.tied_tensors import with_aliases
 from swarmp2p.peer.auto_learner import AutoLearner
@@ -312,8 +314,9 @@ class _SwarmTraining:
         history.model_comparisons = self.selector.compare_models(round_.number)
 
     def _read_weights(self, model: Path) -> Mapping[str, Any]:
-        schema = without_method_tensors(self.pool.swarm.terms.weights_schema)
-        return with_aliases(read_weights(model, self.framework, schema.by_name()), schema)
+        schema = move_state_to_header(model, without_method_tensors(self.pool.swarm.terms.weights_schema))
+        weights = with_aliases(read_weights(model, self.framework, schema.by_name()), schema)
+        return with_extra_state(weights, schema.metadata)
 
 
 def _start_members(pool: SimulatedMemberExecutor, on_start: Callable[[int, int], object] | None) -> None:

@@ -7,7 +7,8 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from swarmp2p.adapters import training_loop
-from swarmp2p.adapters.training_loop import TrainingLoop, TrainingThreadProxyLearner
+from swarmp2p.adapters.loop_learner import TrainingThreadProxyLearner
+from swarmp2p.adapters.training_loop import TrainingLoop
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, infer_weights_schema
 

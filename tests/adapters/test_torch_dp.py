@@ -17,10 +17,10 @@ from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
 from swarmp2p import BlockingSwarmPeer, ConfigError, PrivacyBudget, SwarmCallback, SwarmLightningCallback, simulate
 from swarmp2p.adapters import torch_dp
+from swarmp2p.adapters.loop_learner import TrainingThreadProxyLearner
 from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks, make_poisson_loader, require_dp_compatible
 from swarmp2p.adapters.torch_learner import TorchLearner
 from swarmp2p.adapters.torch_weights import TorchModel
-from swarmp2p.adapters.training_loop import TrainingThreadProxyLearner
 from swarmp2p.cli import cli
 from swarmp2p.ml.privacy.secure_rng import SecureRng
 from swarmp2p.peer.learner import PartialTrainingResult

@@ -10,9 +10,9 @@ import torch
 from sklearn.neural_network import MLPRegressor
 
 from swarmp2p import TorchLearner
+from swarmp2p.adapters.loop_learner import TrainingThreadProxyLearner
 from swarmp2p.adapters.sklearn import SklearnLearner
 from swarmp2p.adapters.torch_non_iid_methods import CONTROL_VARIATE_SUFFIX
-from swarmp2p.adapters.training_loop import TrainingThreadProxyLearner
 from swarmp2p.ml.merge.method_tensors import MERGES_TENSOR
 from swarmp2p.testing.memory_swarm import run_all
 from tests.quick_swarm import open_quick_swarm

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from swarmp2p import TorchLearner
+from swarmp2p.adapters.loop_learner import TrainingThreadProxyLearner
 from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.torch_weights import TorchModel
-from swarmp2p.adapters.training_loop import TrainingThreadProxyLearner
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities

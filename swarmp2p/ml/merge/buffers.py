@@ -17,11 +17,17 @@ from swarmp2p.ml.merge.floats import FLOATS
 
 NON_TRAINABLE_METADATA_KEY = "swarmp2p.untrained"
 """The key in a model's header metadata that holds the names of non-trainable tensors as a JSON list."""
+EXTRA_STATE_PREFIX = "swarmp2p.state/"
+"""The prefix of the tensors of fitted state from outside the model (see `swarmp2p.ml.extra_state`)."""
+
+
+def is_state_tensor(name: str) -> bool:
+    return name.startswith(EXTRA_STATE_PREFIX)
 
 
 @lru_cache(maxsize=8)
 def non_trainable_tensor_names(schema: ModelFileSchema) -> frozenset[str]:
-    """Return the names of a model's non-trainable tensors, as listed in its header.
+    """Return the names of a model's non-trainable tensors: those that its header lists, and those of its extra state.
 
     If the header has no such list, they are the float tensors with fewer than two dimensions, unless the model has no
     other float tensors.
@@ -29,8 +35,12 @@ def non_trainable_tensor_names(schema: ModelFileSchema) -> frozenset[str]:
     Raises:
         SchemaMismatch: The list is malformed or names a tensor that does not exist.
     """
+    return _find_own_non_trainable_names(schema).union(filter(is_state_tensor, schema.by_name()))
+
+
+def _find_own_non_trainable_names(schema: ModelFileSchema) -> frozenset[str]:
     if NON_TRAINABLE_METADATA_KEY not in schema.metadata:
-        floats = [tensor for tensor in schema.tensors if tensor.dtype in FLOATS]
+        floats = [tensor for tensor in schema.tensors if tensor.dtype in FLOATS and not is_state_tensor(tensor.name)]
         low_rank = frozenset(tensor.name for tensor in floats if len(tensor.shape) < 2)
         return low_rank if len(low_rank) < len(floats) else frozenset()
     names = parse_json_string_list(schema.metadata[NON_TRAINABLE_METADATA_KEY])
@@ -70,3 +80,13 @@ def mark_tensors_non_trainable(schema: ModelFileSchema, names: Iterable[str]) ->
     marked = canonical_model_file_schema(tensors, {**schema.metadata, NON_TRAINABLE_METADATA_KEY: text})
     non_trainable_tensor_names(marked)
     return marked
+
+
+def require_same_extra_state(own: ModelFileSchema, swarm: ModelFileSchema) -> None:
+    """Raise `SchemaMismatch` if only a member or only its swarm's model has extra state."""
+    has_own, has_swarm = (any(map(is_state_tensor, schema.by_name())) for schema in (own, swarm))
+    if has_own != has_swarm:
+        raise SchemaMismatch(
+            f"Only {'this member' if has_own else 'the model of the swarm'} has `extra_state`.",
+            "Pass the same kind of `extra_state` at every site, and to `save_initial_model` if the founder calls it.",
+        )

@@ -34,7 +34,12 @@ from swarmp2p.core.tensor_schema import (
     parse_schema,
 )
 from swarmp2p.core.types import CHUNK_SIZE
-from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_non_trainable, parse_json_string_list
+from swarmp2p.ml.merge.buffers import (
+    NON_TRAINABLE_METADATA_KEY,
+    mark_tensors_non_trainable,
+    parse_json_string_list,
+    require_same_extra_state,
+)
 from swarmp2p.ml.merge.chunk_layout import UNSUPPORTED_DTYPE_HINT, MemoryMappedModelFile, TensorElementRange
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
@@ -47,6 +52,7 @@ from swarmp2p.ml.merge.weights_description import (
     compare_model_metadata,
     explain_other_transformers_release,
     get_metadata,
+    with_extra_state,
 )
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata as WeightsWithMetadata
 from swarmp2p.ml.merge.wrapped_names import with_wrapped_names_if_needed
@@ -427,9 +433,10 @@ def read_weights(
     schema = read_schema(path)
     _require_mergeable_dtypes(path, schema)
     tensors = [tensor for tensor in schema.tensors if names is None or tensor.name in names]
-    return (
+    weights = (
         _read_torch_tensors(path, tensors) if kind == "torch" else _memory_map_numpy_arrays(path, schema.size, tensors)
     )
+    return with_extra_state(weights, schema.metadata)
 
 
 def _read_torch_tensors(path: Path, tensors: Sequence[TensorHeaderEntry]) -> dict[str, Array]:
@@ -592,6 +599,7 @@ def require_matching_schema(own: ModelFileSchema, swarm: ModelFileSchema) -> Non
     # Compare names first, because they explain a mismatch better than shapes do.
     compare_model_metadata(own.metadata, swarm.metadata)
     require_same_method(own, swarm)
+    require_same_extra_state(own, swarm)
     if _collect_tensor_names_dtypes_shapes(own) != _collect_tensor_names_dtypes_shapes(swarm):
         raise SchemaMismatch(
             f"The local model does not match the swarm's model: {describe_schema_difference(swarm, own)}",

@@ -58,6 +58,8 @@ OPTIONAL_TENSORS_METADATA_KEY = "swarmp2p.optional"
 """The metadata key that lists tensors which a learner shares only if the swarm's model has them."""
 PERSONAL_LAYERS_METADATA_KEY = "swarmp2p.personal"
 """The metadata key of a JSON list with the names of a member's personal layers (see `personal_layers`)."""
+EXTRA_STATE_METADATA_KEY = "swarmp2p.state"
+"""The metadata key under which an export has the fitted state from outside its model (see `extra_state`)."""
 TABLE_METADATA_KEY = "swarmp2p.inputs"
 """The metadata key of a JSON object with a table's numeric columns, the others' categories, and the classes."""
 
@@ -163,13 +165,23 @@ def with_saved_description(weights: dict[str, Any], metadata: Mapping[str, str])
     Like a PyTorch state dict, the result is an `OrderedDict` with an attribute. With a class of ours, `torch.load` would
     refuse its pickle, and JAX would take it for a single array.
     """
-    keys = (*MODEL_DESCRIPTION_METADATA_KEYS, TABLE_METADATA_KEY, PERSONAL_LAYERS_METADATA_KEY)
+    keys = (
+        *MODEL_DESCRIPTION_METADATA_KEYS,
+        TABLE_METADATA_KEY,
+        PERSONAL_LAYERS_METADATA_KEY,
+        EXTRA_STATE_METADATA_KEY,
+    )
     kept = {key: metadata[key] for key in keys if key in metadata}
     if not kept:
         return weights
     described = OrderedDict(weights)
     vars(described)["metadata"] = kept
     return described
+
+
+def with_extra_state(weights: dict[str, Any], metadata: Mapping[str, str]) -> dict[str, Any]:
+    """Return `weights` like `with_saved_description`, but only with the extra state in an export's `metadata`."""
+    return with_saved_description(weights, {key: metadata[key] for key in metadata.keys() & {EXTRA_STATE_METADATA_KEY}})
 
 
 def parse_json_object(text: str) -> dict[str, Any]:

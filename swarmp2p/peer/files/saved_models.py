@@ -33,6 +33,7 @@ from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable
 from swarmp2p.core.tensor_schema import ModelFileSchema, schema_with_given_tensor_order
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import hash_file
+from swarmp2p.ml.extra_state import move_state_to_header
 from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
 from swarmp2p.ml.merge.rule import Rule
@@ -70,9 +71,9 @@ def require_array_framework(framework: object) -> None:
         raise ConfigError(f"Invalid value for `framework`: {framework!r:.60}.", 'Pass "numpy" or "torch".')
 
 
-def exported_schema(model: ModelFileSchema, rule: Rule) -> ModelFileSchema:
-    """Return a swarm's schema without the state of its merge rule and of the method `auto`."""
-    return without_method_tensors(rule.weights_schema(model))
+def exported_schema(model: Path, rule: Rule) -> ModelFileSchema:
+    """Return a model's schema without the state of its merge rule and of `auto`, and with any extra state in its header."""
+    return move_state_to_header(model, without_method_tensors(rule.weights_schema(read_schema(model))))
 
 
 def read_model(
@@ -85,13 +86,14 @@ def read_model(
     schema = read_schema(path)
     if framework is None:
         framework = "torch" if schema.metadata.get(FRAMEWORK_METADATA_KEY) == "pt" and find_spec("torch") else "numpy"
-    mapped: dict[str, Any] = read_weights(path, framework, exported_schema(schema, rule).by_name())
+    exported = exported_schema(path, rule)
+    mapped: dict[str, Any] = read_weights(path, framework, exported.by_name())
     own = [] if personal is None else [name for name in personal.names if name not in mapped]
     if personal is not None:
         mapped |= read_weights(personal.path, framework, own)
     # A mapped array would hold on to its file and a descriptor for as long as the caller keeps it.
     copies = {name: array.clone() if framework == "torch" else array.copy() for name, array in mapped.items()}
-    return with_saved_description(with_aliases(copies, schema), with_personal_names(schema.metadata, own))
+    return with_saved_description(with_aliases(copies, schema), with_personal_names(exported.metadata, own))
 
 
 def write_exported_model(
@@ -103,7 +105,7 @@ def write_exported_model(
     `write_unchanged` is called to put the file at `destination`, so that it keeps its CID.
     """
     schema = read_schema(source)
-    weights = exported_schema(schema, rule)
+    weights = exported_schema(source, rule)
     metadata = with_personal_names(weights.metadata, [name for name in personal if name not in weights.by_name()])
     if metadata != weights.metadata:
         tensors = [(each.name, each.dtype, each.shape) for each in weights.tensors]

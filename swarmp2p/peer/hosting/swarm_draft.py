@@ -20,6 +20,7 @@ from swarmp2p.core.config import SWARM_FACTS, UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.ml.auto_method.model_files import add_method_tensors, match_recipe_version
+from swarmp2p.ml.extra_state import add_state_tensors, find_state_tensors
 from swarmp2p.ml.merge.codec_choice import codec_of_rule
 from swarmp2p.ml.merge.registry import legacy_rules_for_unversioned_id
 from swarmp2p.ml.merge.tensors import read_schema
@@ -135,6 +136,7 @@ class SwarmDraft:
         else:
             with TemporaryDirectory(prefix="swarmp2p-") as folder:
                 if source != model and source.is_file() and model.is_file():
+                    source = add_state_tensors(source, find_state_tensors(model), Path(folder) / model.name)
                     source = add_method_tensors(source, read_schema(model), Path(folder) / model.name)
                     source = match_recipe_version(source, read_schema(model), Path(folder) / model.name)
                 wanted = complete_draft_manifest(draft, source)

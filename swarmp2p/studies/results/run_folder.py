@@ -194,7 +194,7 @@ class RunFolder:
     def keep_best_model(self, stored: Path, manifest: Manifest) -> None:
         """Save the best model for good, given the file in which the swarm stored it."""
         schema = read_schema(stored)
-        weights = exported_schema(schema, rule_from_id(manifest.rule))
+        weights = exported_schema(stored, rule_from_id(manifest.rule))
         if holds_statistics(schema.by_name()):
             replace_with_copy(stored, self.home / TOTALS_FILE)
         elif weights.head == schema.head and not omitted_aliases(schema):
@@ -259,7 +259,7 @@ def export_best_stored_model(home: Path, manifest: Manifest, destination: Path) 
     for digest in (record.best, *reversed(record.lineage)):
         stored = home / CONTENT_STORE_FOLDER / "objects" / digest.hex()
         if digest != record.lineage[0] and has_digest(stored, digest):
-            copy_with_aliases(stored, destination, exported_schema(read_schema(stored), rule_from_id(manifest.rule)))
+            copy_with_aliases(stored, destination, exported_schema(stored, rule_from_id(manifest.rule)))
             return True
     return False
 
