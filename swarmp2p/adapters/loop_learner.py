@@ -25,6 +25,7 @@ from swarmp2p.peer.training.learner_capabilities import (
     TensorChecksums,
     TrainingPlan,
 )
+from swarmp2p.peer.training.scoring import preserving_weights
 from swarmp2p.peer.training.shared_weights import checksum_learner
 from swarmp2p.sandbox.prediction import PredictFunction
 from swarmp2p.sandbox.script_api import (
@@ -339,7 +340,8 @@ class TrainingThreadProxyLearner:
         With `evaluates`, they can also read the result of `evaluate`, from which a founder takes the swarm's metric.
         """
         if evaluates and self._evaluate is not None:
-            self._starting_evaluation = try_evaluation(self._evaluate_and_restore_mode)
+            with preserving_weights(self._model):
+                self._starting_evaluation = try_evaluation(self._evaluate_and_restore_mode)
         self._starting_weights = self._read_update_weights(self.view_model_weights)
         try:
             yield

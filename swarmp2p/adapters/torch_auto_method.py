@@ -51,7 +51,8 @@ class TorchAutoMethod(FedAvg):
             if all(name in shared_names for name in names):
                 batch_norms[names] = layer.eps
                 self._attributes.update(zip(names, ((layer, key) for key in _BATCH_NORM_ATTRIBUTES), strict=True))
-        self._training = AutoTraining(self, {name: value.shape for name, value in self._shared.items()}, batch_norms)
+        shapes = {name: as_real(parameter).shape for name, parameter in self._shared.items()}
+        self._training = AutoTraining(self, shapes, batch_norms)
 
     def attach(self, optimizer: Optimizer | Sequence[Optimizer] | None) -> None:
         given = optimizer if isinstance(optimizer, Sequence) else [optimizer]
@@ -120,7 +121,7 @@ class TorchAutoMethod(FedAvg):
             if all(type(each) is Tensor and each.shape == parameter.shape for each in moments) and state.get("step"):
                 for group in optimizer.param_groups:
                     if "betas" in group and any(each is parameter for each in group["params"]):
-                        return AdamState(*moments, 1 - float(group["betas"][1]) ** float(state["step"]))
+                        return AdamState(*map(as_real, moments), 1 - float(group["betas"][1]) ** float(state["step"]))
         return None
 
     def has_momentum(self) -> bool:
@@ -133,6 +134,11 @@ class TorchAutoMethod(FedAvg):
     def write(self, tensor: Tensor, values: BlockReader) -> None:
         for block in iter_blocks(tensor.shape):
             tensor.detach()[block].copy_(torch.as_tensor(values(block), device="cpu"))
+
+
+def as_real(tensor: Tensor) -> Tensor:
+    """Return a complex tensor as pairs of floats, which is how both Adam and the swarm treat it, and any other as it is."""
+    return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor
 
 
 def _find_batch_norms(module: torch.nn.Module) -> list[tuple[BatchNormTensors[str], _BatchNorm]]:

@@ -169,13 +169,15 @@ class MultiRankTrainingLoop(TrainingLoop):
     @simplify_user_facing_errors()
     def on_batch_end(self, timeout: float | None = None) -> bool:
         """Count one batch, and merge when the interval is complete, as `TrainingLoop.on_batch_end` does."""
-        if self._replicas is None and (ranks := world_size()) > 1:
+        if self._replicas is not None:
+            return self._replicas.run(partial(super().on_batch_end, timeout), "on_batch_end()")
+        if (ranks := world_size()) > 1:
             raise ConfigError(
                 f"The callback was created before the process group of {ranks} processes, so only one process would "
                 f"receive the aggregated weights.",
                 f"Call init_process_group() first, and then create the callback on every rank. See {MULTI_GPU_GUIDE}.",
             )
-        return self._run_on_rank_zero(partial(super().on_batch_end, timeout), "on_batch_end()")
+        return super().on_batch_end(timeout)
 
     def _finish(self) -> None:
         self._run_on_rank_zero(super()._finish, "on_train_end()")

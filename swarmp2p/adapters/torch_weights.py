@@ -22,7 +22,7 @@ from swarmp2p.adapters.tensor_selection import (
     select_shared_tensor_names,
     with_or_without_prefix,
 )
-from swarmp2p.adapters.torch_auto_method import TorchAutoMethod
+from swarmp2p.adapters.torch_auto_method import TorchAutoMethod, as_real
 from swarmp2p.adapters.torch_base_checkpoint import find_unsupplied_tensors
 from swarmp2p.adapters.torch_constants import describe_constants, quantized_state
 from swarmp2p.adapters.torch_distributed import (
@@ -53,7 +53,7 @@ from swarmp2p.adapters.torch_steps import OptimizerStepObserver
 from swarmp2p.adapters.torch_wrappers import has_opacus_wrapper, unwrap_module
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.dataset_labels import describe_labels
-from swarmp2p.ml.merge.tensors import read_weights, write_weights
+from swarmp2p.ml.merge.tensors import infer_weights_schema, read_weights, write_weights
 from swarmp2p.ml.merge.training_methods import parse_training_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.ml.merge.wrapped_names import OPACUS_NAME_PREFIX, WRAPPED_METADATA_KEY, has_wrapped_names, to_wrapped_name
@@ -141,6 +141,7 @@ class TorchModel:
         self._additions = self._unsupplied if share == "trainable" else frozenset()
         """Those of them that are shared all the same. They are optional, because a stored swarm's model may lack them."""
         self._has_warned_of_missing_additions = False
+        self._has_checked_dtypes = False
         warn_if_additions_are_large(inner, self._additions)
         selected |= self._additions
         self._selected_names = {shared_name: name for shared_name, name in tensors.items() if shared_name in selected}
@@ -282,11 +283,16 @@ class TorchModel:
 
         Raises:
             LearnerFailed: If a parameter that was left out as frozen has changed.
+            SchemaMismatch: If a tensor cannot be averaged.
         """
         self._frozen_check.check()
         state = self._module.state_dict()
         for shared_name, name in self._shared_names.items():
-            yield shared_name, gather_tensor(state[name])
+            tensor = gather_tensor(state[name])
+            if not self._has_checked_dtypes:
+                _require_shareable(shared_name, tensor)
+            yield shared_name, tensor
+        self._has_checked_dtypes = True
 
     def describe_weights(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Return copies of the shared `tensors` as an update, with metadata and the training method's own tensors."""
@@ -329,7 +335,7 @@ class TorchModel:
         state, samples = self._module.state_dict(), [torch.zeros(0, device="cpu")]
         for name in self._trained_names:
             if not is_sharded_tensor(state[name]):
-                values = state[name].detach().reshape(-1)
+                values = as_real(state[name].detach()).reshape(-1)
                 samples.append(values[:: max(1, len(values) // SAMPLED_VALUES_PER_PARAMETER)].float().cpu())
         return torch.cat(samples)
 
@@ -624,6 +630,17 @@ def _require_named_parameters(module: torch.nn.Module, named: TensorNames, deriv
             f"neither shared nor saved.",
             "Let state_dict() return the parameter. If no optimizer trains it, freeze it with requires_grad_(False).",
         )
+
+
+def _require_shareable(name: str, tensor: torch.Tensor) -> None:
+    try:
+        infer_weights_schema({name: tensor})
+    except SchemaMismatch as error:
+        raise SchemaMismatch(
+            error.args[0],
+            f'Make it a dense float32 tensor. If training does not change it, pass share=["!{name}"] at every site, or '
+            f'share="trainable" to leave out all frozen tensors.',
+        ) from None
 
 
 def _copy_into(target: torch.Tensor | None, value: torch.Tensor, key: str) -> None:

@@ -16,6 +16,7 @@ from swarmp2p.core.tensor_schema import (
     canonical_model_file_schema,
 )
 from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, non_trainable_tensor_names, parse_json_string_list
+from swarmp2p.ml.merge.complex_tensors import with_complex_dtypes
 from swarmp2p.ml.merge.tensors import (
     COPY_BUFFER_BYTES,
     FRAMEWORK_METADATA_KEY,
@@ -93,17 +94,22 @@ def copy_without_aliases(source: Path, path: Path, schema: ModelFileSchema) -> N
     write_weights(WeightsWithMetadata(read_weights(source), optional=omitted) if omitted else source, path, schema)
 
 
+def is_loadable_as_stored(schema: ModelFileSchema) -> bool:
+    """Return whether a framework can load a file with this header, so that `copy_with_aliases` would change nothing."""
+    return not omitted_aliases(schema) and with_complex_dtypes(schema) is schema
+
+
 def copy_with_aliases(source: Path, path: Path, schema: ModelFileSchema) -> None:
     """Copy the tensors of `schema` out of a swarm's model file, and store each tied tensor under all its names.
 
-    The result can be passed to `load_state_dict`.
+    Complex tensors get their own dtype, so the result can be passed to `load_state_dict`.
     """
     aliases, stored = omitted_aliases(schema), read_schema(source).by_name()
     if aliases:
         names: Mapping[str, str] = {name: name for name in schema.by_name()} | aliases
         entries = ((alias, stored[name].dtype, stored[name].shape) for alias, name in names.items())
         schema = canonical_model_file_schema(entries, schema.metadata)
-    copy_renamed_tensors(source, path, schema, aliases)
+    copy_renamed_tensors(source, path, with_complex_dtypes(schema), aliases)
 
 
 def copy_renamed_tensors(source: Path, path: Path, schema: ModelFileSchema, stored_names: Mapping[str, str]) -> None:

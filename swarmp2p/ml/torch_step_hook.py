@@ -23,8 +23,9 @@ def _count_step(optimizer: object, *_: object) -> None:
     # A changing number would make the step compile again and again.
     if not sys.modules["torch"].compiler.is_compiling():
         steps.count += 1
-        steps.last_optimizer = weakref.ref(optimizer)
-        _used_optimizers[id(optimizer)] = optimizer
+        if steps.last_optimizer is None or steps.last_optimizer() is not optimizer:
+            steps.last_optimizer = weakref.ref(optimizer)
+            _used_optimizers[id(optimizer)] = optimizer
 
 
 @cache

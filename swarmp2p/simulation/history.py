@@ -21,6 +21,7 @@ from swarmp2p.ml.merge.weights_description import (
 )
 from swarmp2p.ml.personal_layers import with_personal_names
 from swarmp2p.ml.privacy.trial import UnchargedSpending
+from swarmp2p.ml.tied_tensors import copy_with_aliases, is_loadable_as_stored
 from swarmp2p.peer.files.model_comparison import ModelComparison
 from swarmp2p.peer.files.saved_models import ModelKind, parse_model_kind
 from swarmp2p.simulation.data import Metrics
@@ -213,13 +214,15 @@ class History:
                 budget is too small.
         """
         kind = parse_model_kind(which, self.default_model)
-        require_safe_output_path(Path(path))  # A wrong path must not cost the budget.
+        destination = require_safe_output_path(Path(path))  # A wrong path must not cost the budget.
         self.privacy_spending.charge()
         weights = WeightsWithMetadata(self.best if kind == "best" else self.final)
         kept = (*MODEL_DESCRIPTION_METADATA_KEYS, TABLE_METADATA_KEY)
         weights.metadata |= {key: text for key, text in self.model_metadata.items() if key in kept}
         weights.metadata = with_personal_names(weights.metadata, self._personal_layers)
-        write_weights_with_framework_metadata(weights, path)
+        schema = write_weights_with_framework_metadata(weights, destination)
+        if not is_loadable_as_stored(schema):
+            copy_with_aliases(destination, destination, schema)
         if which is None and (warning := self.model_warning()):
             _log.warning("%s", warning)
 

@@ -1,10 +1,13 @@
 """Scoring never changes a model, even if `evaluate` runs in training mode, as a detector's loss requires."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 import torch
 
 from swarmp2p import TorchLearner, load_weights, simulate
+from swarmp2p.adapters.loop_learner import TrainingThreadProxyLearner
 from swarmp2p.peer.metric_choice import preview_evaluation
 from swarmp2p.testing.memory_swarm import run_memory_swarm
 
@@ -91,6 +94,15 @@ def test_a_founders_first_evaluation_stays_out_of_the_initial_model(make):
     learner = make(1, 5)
     assert preview_evaluation(learner) == {"loss": 1.0}
     torch.testing.assert_close(dict(learner.get_weights()), dict(make(1, 5).get_weights()), rtol=0, atol=0)
+
+
+def test_a_training_loops_first_evaluation_stays_out_of_the_initial_model():
+    learner = AdaptingLearner(1, 5)
+    learner.evaluating = nullcontext
+    proxy = TrainingThreadProxyLearner(learner, learner.evaluate, {})
+    with proxy.serving_starting_weights(evaluates=True):
+        assert proxy.evaluate() == {"loss": 1.0}
+        assert not proxy.get_weights()["mean"].any()
 
 
 @pytest.mark.parametrize("method", ["fedbn", "ditto"])

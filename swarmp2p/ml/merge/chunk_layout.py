@@ -104,7 +104,7 @@ def _chunk_segment_to_tensor_range(
 
 
 UNSUPPORTED_DTYPE_HINT = (
-    f"Convert the tensor to one of {', '.join(MEAN_KERNELS_BY_DTYPE)}, or omit it from `get_weights`."
+    f"Convert the tensor to one of {', '.join(MEAN_KERNELS_BY_DTYPE)} or leave it out, and save the model file again."
 )
 
 

@@ -16,6 +16,7 @@ from swarmp2p.ml.merge.chunk_layout import (
     require_mergeable_dtype,
     tensors_by_name,
 )
+from swarmp2p.ml.merge.complex_tensors import with_paired_dtypes
 from swarmp2p.ml.merge.floats import LIMITS
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import copy_tensors, read_schema
@@ -31,24 +32,25 @@ def initial_model_file(rule: Rule, model: Path) -> Iterator[Path]:
         model: The founder's safetensors file.
 
     Yields:
-        `model` itself, or a temporary copy that also contains the merge rule's state.
+        `model` itself, or a temporary copy that also contains the merge rule's state, and complex tensors as pairs.
 
     Raises:
         SchemaMismatch: The rule cannot merge this model.
         ConfigError: The file cannot be read.
     """
     try:
-        weights = read_schema(model)
+        stored = read_schema(model)
     except OSError as error:
         raise ConfigError(
             f"Could not read the initial model {model}: {error.strerror}.",
             "Pass the model's safetensors file with --initial-model, or set `file` in the [model] "
             "section of the draft swarm.toml.",
         ) from None
+    weights = with_paired_dtypes(stored)
     for tensor in weights.tensors:
         require_mergeable_dtype(tensor)
     target = rule.model_schema(rule.weights_schema(weights))
-    if target.head == weights.head or {*tensors_by_name(target)} == {*tensors_by_name(weights)}:
+    if weights is stored and (target.head == weights.head or {*tensors_by_name(target)} == {*tensors_by_name(weights)}):
         yield model
         return
     with TemporaryDirectory(prefix="swarmp2p-") as folder:

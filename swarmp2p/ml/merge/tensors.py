@@ -41,6 +41,13 @@ from swarmp2p.ml.merge.buffers import (
     require_same_extra_state,
 )
 from swarmp2p.ml.merge.chunk_layout import UNSUPPORTED_DTYPE_HINT, MemoryMappedModelFile, TensorElementRange
+from swarmp2p.ml.merge.complex_tensors import (
+    COMPLEX_TENSORS_METADATA_KEY,
+    PART_DTYPE_BY_COMPLEX_NAME,
+    describe_complex_tensors,
+    list_paired_tensors,
+    with_paired_dtypes,
+)
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
 from swarmp2p.ml.merge.method_tensors import FLOOR_METADATA_KEY, require_same_method
@@ -136,14 +143,14 @@ def infer_weights_schema(weights: Weights) -> ModelFileSchema:
         SchemaMismatch: The weights are not named tensors of dtypes that can be aggregated.
     """
     if isinstance(weights, Path):
-        file_schema = read_schema(weights)
+        file_schema = with_paired_dtypes(read_schema(weights))
         _require_mergeable_dtypes(weights, file_schema)
         kept_metadata = {
             key: text
             for key, text in file_schema.metadata.items()
             if key
             in (NON_TRAINABLE_METADATA_KEY, OPTIONAL_TENSORS_METADATA_KEY, TABLE_METADATA_KEY, FLOOR_METADATA_KEY)
-            or key in MODEL_DESCRIPTION_METADATA_KEYS
+            or key in (COMPLEX_TENSORS_METADATA_KEY, *MODEL_DESCRIPTION_METADATA_KEYS)
         }
         return canonical_model_file_schema(_collect_tensor_names_dtypes_shapes(file_schema), kept_metadata)
     if not isinstance(weights, Mapping):
@@ -151,10 +158,9 @@ def infer_weights_schema(weights: Weights) -> ModelFileSchema:
             f"The model weights must be a mapping, not {type(weights).__name__}.",
             "Return a dict of tensors by name, or the pathlib.Path of a safetensors file.",
         )
-    metadata = get_metadata(weights)
-    return canonical_model_file_schema(
-        (_tensor_name_dtype_shape(name, value) for name, value in weights.items()), metadata
-    )
+    entries = [_tensor_name_dtype_shape(name, value) for name, value in weights.items()]
+    paired = [name for name, _, shape in entries if shape[-1:] == (2,) and len(shape) > np.ndim(weights[name])]
+    return canonical_model_file_schema(entries, {**get_metadata(weights), **describe_complex_tensors(paired)})
 
 
 def infer_schema_without_local_only_tensors(weights: Weights, swarm: ModelFileSchema) -> ModelFileSchema:
@@ -431,12 +437,20 @@ def read_weights(
     """
     kind = like if isinstance(like, str) else detect_array_framework(like) if like is not None else "numpy"
     schema = read_schema(path)
-    _require_mergeable_dtypes(path, schema)
+    _require_mergeable_dtypes(path, with_paired_dtypes(schema))
     tensors = [tensor for tensor in schema.tensors if names is None or tensor.name in names]
     weights = (
         _read_torch_tensors(path, tensors) if kind == "torch" else _memory_map_numpy_arrays(path, schema.size, tensors)
     )
+    weights |= {name: _to_complex(weights[name]) for name in list_paired_tensors(schema) & weights.keys()}
     return with_extra_state(weights, schema.metadata)
+
+
+def _to_complex(pairs: Array) -> Array:
+    """Return a copy, because a file aligns pairs only to the size of one part, at which PyTorch's kernels can crash."""
+    if _is_torch_tensor(pairs):
+        return sys.modules["torch"].view_as_complex(pairs.clone())
+    return pairs.copy().view(np.result_type(pairs.dtype, np.complex64))[..., 0]
 
 
 def _read_torch_tensors(path: Path, tensors: Sequence[TensorHeaderEntry]) -> dict[str, Array]:
@@ -475,6 +489,8 @@ def _safetensors_dtype_to_numpy(dtype: str) -> Any:
         import ml_dtypes  # The import is deferred because most models do not use bfloat16.
 
         return np.dtype(ml_dtypes.bfloat16)
+    if dtype == "C64":
+        return np.dtype("<c8")
     return np.dtype(np.bool_) if dtype == "BOOL" else MEAN_KERNELS_BY_DTYPE[dtype][0]
 
 
@@ -497,15 +513,18 @@ def _tensor_name_dtype_shape(name: object, value: Array) -> tuple[str, str, tupl
         if str(value.layout) != "torch.strided" or value.is_quantized or value.is_meta:
             raise SchemaMismatch(
                 f"Tensor {name!r} is sparse, quantized or on the meta device, which is not supported.",
-                "Convert it to a regular dense tensor before `get_weights` returns it.",
+                "Convert it to a regular dense tensor, or leave it out of the weights.",
             )
         dtype_name, shape = str(value.dtype).removeprefix("torch."), tuple(value.shape)
     else:
         array = _as_numpy(name, value)
         dtype_name, shape = array.dtype.name, array.shape
+    if dtype_name in PART_DTYPE_BY_COMPLEX_NAME:
+        return name, PART_DTYPE_BY_COMPLEX_NAME[dtype_name], (*shape, 2)
     if dtype_name not in _SAFETENSORS_DTYPE_BY_NAME:
         raise SchemaMismatch(
-            f"Tensor {name!r} has the dtype {value.dtype}, which cannot be aggregated.", UNSUPPORTED_DTYPE_HINT
+            f"Tensor {name!r} has the dtype {value.dtype}, which cannot be aggregated.",
+            "Convert the tensor to float32 or another common numeric dtype, or leave it out of the weights.",
         )
     return name, _SAFETENSORS_DTYPE_BY_NAME[dtype_name], shape
 
@@ -525,11 +544,11 @@ def tensor_to_little_endian_bytes(value: Array) -> memoryview:
     """Return a tensor's elements as little-endian bytes in C order."""
     if _is_torch_tensor(value):
         torch = sys.modules["torch"]
-        flat = value.detach().resolve_neg().to("cpu").contiguous().reshape(-1)
+        flat = value.detach().resolve_conj().resolve_neg().to("cpu").contiguous().reshape(-1)
         array: NDArray[Any] = flat.view(torch.uint8).numpy() if flat.numel() else np.empty(0, np.uint8)
     else:
         array = np.ascontiguousarray(np.asarray(value)).reshape(-1)
-    if array.dtype.kind in "fiu":
+    if array.dtype.kind in "fiuc":
         array = array.astype(array.dtype.newbyteorder("<"), copy=False)
     return array.view(np.uint8).data
 

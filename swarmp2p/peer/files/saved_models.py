@@ -40,7 +40,7 @@ from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, ArrayFramework, read_schema, read_weights
 from swarmp2p.ml.merge.weights_description import with_saved_description
 from swarmp2p.ml.personal_layers import require_complete_model, with_personal_names
-from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases, with_aliases
+from swarmp2p.ml.tied_tensors import copy_with_aliases, is_loadable_as_stored, with_aliases
 from swarmp2p.peer.files.model_comparison import explain_worse_model
 from swarmp2p.peer.files.personal_weights import UNSCORED_MODEL_WARNING, PersonalLayers, find_personal_layers
 
@@ -110,7 +110,7 @@ def write_exported_model(
     if metadata != weights.metadata:
         tensors = [(each.name, each.dtype, each.shape) for each in weights.tensors]
         weights = schema_with_given_tensor_order(tensors, metadata)
-    if weights.head == schema.head and not omitted_aliases(schema):
+    if weights.head == schema.head and is_loadable_as_stored(schema):
         write_unchanged()
     else:
         copy_with_aliases(source, destination, weights)

@@ -34,6 +34,7 @@ from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
 from swarmp2p.dataplane.network.addresses import check_can_listen, parse_listen_address
 from swarmp2p.ml.auto_method.model_files import match_method, upgrade_recipe
 from swarmp2p.ml.extra_state import add_state_tensors, find_state_tensors
+from swarmp2p.ml.merge.complex_tensors import with_paired_dtypes
 from swarmp2p.ml.merge.registry import require_current_rule, rule_from_draft, rule_from_id
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_schema
 from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
@@ -321,7 +322,9 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
                 lambda own: LearnerCapabilities(own).read_weights(find_state_tensors)
             )
             source = await trio.to_thread.run_sync(add_state_tensors, source, state, model)
-        await require_learner_fits(learner, rule_from_draft(terms.rule).weights_schema(read_schema(source)))
+        await require_learner_fits(
+            learner, rule_from_draft(terms.rule).weights_schema(with_paired_dtypes(read_schema(source)))
+        )
         await trio.to_thread.run_sync(copy, source)
         if learner is not None:
             await LearnerThread(learner).call(adopt_training_method)

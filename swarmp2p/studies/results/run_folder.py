@@ -38,7 +38,7 @@ from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
-from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases
+from swarmp2p.ml.tied_tensors import copy_with_aliases, is_loadable_as_stored
 from swarmp2p.peer.files.saved_models import SavedModels, exported_schema
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, render_manifest_toml_for_script
@@ -197,7 +197,7 @@ class RunFolder:
         weights = exported_schema(stored, rule_from_id(manifest.rule))
         if holds_statistics(schema.by_name()):
             replace_with_copy(stored, self.home / TOTALS_FILE)
-        elif weights.head == schema.head and not omitted_aliases(schema):
+        elif weights.head == schema.head and is_loadable_as_stored(schema):
             replace_with_copy(stored, self.path / BEST_MODEL_FILE)
         else:
             replace_with_copy(stored, self.home / STATEFUL_BEST_MODEL_FILE)

@@ -154,11 +154,9 @@ def test_header_of_the_given_schema_is_preserved(tmp_path: Path) -> None:
         ({}, "is missing"),
         ({"w": [1.0, 2.0]}, "'w' has the type list, but an array is required"),
         ({"w": None}, "'w' has the type NoneType, but an array is required"),
-        ({"w": np.zeros(2, np.complex64)}, "'w' has the dtype complex64"),
         ({"w": np.array(["a"])}, "'w' has the dtype <U1"),
         ({"w": np.array([None])}, "'w' has the dtype object"),
         ({"w": np.zeros(2, ml_dtypes.float8_e4m3fn)}, "'w' has the dtype float8_e4m3fn"),
-        ({"w": torch.zeros(2, dtype=torch.complex64)}, "'w' has the dtype torch.complex64"),
         ({"w": torch.zeros(2).to_sparse()}, "'w' is sparse"),
         ({"w": torch.zeros(2, device="meta")}, "on the meta device"),
         ({3: np.zeros(1)}, "Invalid tensor name: 3"),
@@ -315,7 +313,6 @@ def test_torch_is_required_only_for_torch_tensors(tmp_path: Path, monkeypatch: p
             ("float8_e4m3fn", "F8_E4M3"),
             ("float8_e5m2", "F8_E5M2"),
             ("float8_e8m0fnu", "F8_E8M0"),
-            ("complex64", "C64"),
         ),
         *(("float8_e4m3fnuz", "F8_E4M3FNUZ"), ("float8_e5m2fnuz", "F8_E5M2FNUZ"), ("float4_e2m1fn_x2", "F4")),
     ],
@@ -329,6 +326,32 @@ def test_unmergeable_dtype_is_rejected_with_a_conversion_hint(tmp_path: Path, na
             use(path)
         assert "Invalid" not in str(caught.value)
         assert "Convert the tensor to" in caught.value.hint
+
+
+@pytest.mark.parametrize("dtype", [np.complex64, np.complex128])
+@pytest.mark.parametrize("shape", [(), (3,), (3, 2)])
+def test_a_complex_tensor_is_stored_as_pairs_and_read_as_complex(
+    tmp_path: Path, dtype: type, shape: tuple[int, ...]
+) -> None:
+    values = np.full(shape, 1 - 2j, dtype)
+    schema = write_weights({"z": values, "pairs": np.ones((3, 2), "f4")}, tmp_path / "numpy")
+    assert schema.by_name()["z"].shape == (*shape, 2)
+    write_weights(
+        {"z": torch.from_numpy(values.conj().reshape(-1)).reshape(shape).conj(), "pairs": torch.ones(3, 2)},
+        tmp_path / "torch",
+    )
+    assert (tmp_path / "torch").read_bytes() == (tmp_path / "numpy").read_bytes()
+    for framework in ("numpy", "torch"):
+        loaded = read_weights(tmp_path / "numpy", framework)
+        np.testing.assert_array_equal(np.asarray(loaded["z"]), values, strict=True)
+        assert loaded["pairs"].shape == (3, 2)
+
+
+@pytest.mark.parametrize("listed", ['["odd", "integers", "absent"]', "[3]", "{"])
+def test_a_false_list_of_complex_tensors_is_ignored(tmp_path: Path, listed: str) -> None:
+    tensors = {"odd": torch.ones(3), "integers": torch.ones(2, dtype=torch.int32)}
+    safetensors.torch.save_file(tensors, tmp_path / "file", {"swarmp2p.complex": listed})
+    torch.testing.assert_close(read_weights(tmp_path / "file", "torch"), tensors)
 
 
 def merge_files(paths: list[Path], out: Path) -> ModelFileSchema:

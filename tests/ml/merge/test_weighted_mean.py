@@ -182,7 +182,7 @@ def test_unsupported_dtype_or_misaligned_schema_is_rejected() -> None:
     odd = canonical_model_file_schema([("fine", "F32", (1,)), ("scale", "F8_E4M3", (4,))])
     with pytest.raises(SchemaMismatch, match="'scale' F8_E4M3") as caught:
         RULE.check_schema(odd)
-    assert "omit it from `get_weights`" in caught.value.hint
+    assert "or leave it out" in caught.value.hint
     with pytest.raises(SchemaMismatch, match="'scale' F8_E4M3"):
         merge_chunk(RULE, odd, 0, [bytes(odd.size)], [1])
     text = b'{"w":{"dtype":"F32","shape":[100000],"data_offsets":[0,400000]}}'
