@@ -270,7 +270,8 @@ def _export_to_onnx_program(
     except torch.onnx.OnnxExporterError as error:
         raise ConfigError(
             f"PyTorch cannot export this {type(model).__name__} module to ONNX: {_last_error_line(error.__cause__ or error)}",
-            "Check whether forward() branches on tensor values, which is a common cause.",
+            "Check whether forward() branches on tensor values, which is a common cause. If the module is inside a wrapper, "
+            "such as Lightning Fabric's, pass the module itself.",
         ) from error
     assert program is not None
     return program
