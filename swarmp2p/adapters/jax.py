@@ -78,7 +78,8 @@ class JaxModel(LoopModel):
 
     def untrained(self) -> list[str]:
         """Return the names of the arrays that no gradient changes, such as running statistics."""
-        weights = self.get_weights()
+        arrays = self._read_shared_arrays()  # Only their types matter, so they are not fetched from their devices.
+        weights = {name: np.broadcast_to(np.zeros((), array.dtype), array.shape) for name, array in arrays.items()}
         guessed = guess_untrained(weights)
         roles = self._roles
         return [

@@ -1,7 +1,7 @@
 """A learner that trains a compiled Keras model on in-memory arrays."""
 
 import math
-from collections.abc import Collection, Iterator, Mapping, Sized
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import keras
@@ -23,8 +23,9 @@ class KerasLearner(KerasModel):
 
     Args:
         model: A compiled model that already has weights. Start it with `keras.Input`.
-        x: This member's training inputs, as an array. NumPy's global generator shuffles the samples in each epoch.
-        y: This member's training targets, as an array. Resizable `x` and `y` may grow or shrink together between rounds.
+        x: This member's training inputs, as an array, a data frame, or a list or dict of them. NumPy's global generator
+            shuffles the samples in each epoch.
+        y: This member's training targets, in such a form. Resizable `x` and `y` may grow or shrink together between rounds.
         batch_size: The number of samples in a batch.
         validation_data: The inputs and targets on which the model's metrics are reported. With `None`, no metrics are
             reported.
@@ -76,7 +77,7 @@ class KerasLearner(KerasModel):
     @property
     def weight(self) -> int:
         """This member's weight in the merge. Unless it was set, it is the current number of samples."""
-        return len(self._y) if self._fixed_weight is None else self._fixed_weight
+        return _count_rows(self._y) if self._fixed_weight is None else self._fixed_weight
 
     @weight.setter
     def weight(self, weight: int) -> None:
@@ -93,7 +94,7 @@ class KerasLearner(KerasModel):
         return optimizer if has_state else None
 
     def _require_samples(self) -> None:
-        if not len(self._y):
+        if not _count_rows(self._y):
             raise ConfigError(
                 "The training data passed to KerasLearner is empty.", "Pass at least one sample in `x` and `y`."
             )
@@ -102,14 +103,14 @@ class KerasLearner(KerasModel):
         """Skip the batches of earlier rounds. A peer calls this, and only its first plan counts."""
         if not self._has_plan:
             self._has_plan = True
-            rows = len(self._y)
+            rows = _count_rows(self._y)
             self._batches = skip_earlier_batches(
                 self._batches, plan.earlier_batches, rows, math.ceil(rows / self._batch_size)
             )
 
     def report_rows(self) -> RowReport:
         """Return the rows behind the next update. Peers and simulations call this."""
-        return self._row_minimum.report(len(self._y))
+        return self._row_minimum.report(_count_rows(self._y))
 
     def get_weights(self) -> dict[str, Any]:
         """Return copies of the shared variables and of the extra state as NumPy arrays, by name."""
@@ -132,7 +133,7 @@ class KerasLearner(KerasModel):
         for _ in range(interval * self.batches_per_step):
             self._require_samples()
             rows = next(self._batches)
-            self.model.train_on_batch(self._x[rows], self._y[rows])
+            self.model.train_on_batch(_select_rows(self._x, rows), _select_rows(self._y, rows))
             self._row_minimum.count_indices(rows)
 
     def evaluate(self) -> dict[str, float] | None:
@@ -145,11 +146,47 @@ class KerasLearner(KerasModel):
         return {**metrics, "loss": loss}
 
 
-def _shuffled_batches(samples: Sized, batch_size: int) -> Iterator[NDArray[np.int64]]:
+def _count_rows(data: Any) -> int:
+    return len(next(iter(data.values())) if isinstance(data, Mapping) else data[0] if _is_group(data) else data)
+
+
+def _is_group(data: Any) -> bool:
+    """Return whether `data` is a list of arrays, as for a model with several inputs or outputs."""
+    return type(data) in (list, tuple) and bool(data) and bool(getattr(data[0], "shape", ()))
+
+
+def _select_rows(data: Any, rows: NDArray[np.int64]) -> Any:
+    if isinstance(data, Mapping):
+        return {name: _select_rows(part, rows) for name, part in data.items()}
+    if _is_group(data):
+        return [_select_rows(part, rows) for part in data]
+    return data.iloc[rows].to_numpy() if hasattr(data, "iloc") else data[rows]
+
+
+def _shuffled_batches(targets: Any, batch_size: int) -> Iterator[NDArray[np.int64]]:
     """Yield the indices of each batch. A change in the number of samples starts a new epoch."""
+    size = _count_rows(targets)
     while True:
-        order = np.random.permutation(len(samples))
-        for start in range(0, len(order), batch_size):
-            if len(samples) != len(order):
+        is_changing = size != _count_rows(targets)
+        size = _count_rows(targets)
+        for batch in (_draw_batches if is_changing else _split_permutation)(size, batch_size):
+            if _count_rows(targets) != size:
                 break
-            yield order[start : start + batch_size]
+            yield batch
+
+
+def _split_permutation(size: int, batch_size: int) -> Iterator[NDArray[np.int64]]:
+    order = np.random.permutation(size)
+    return (order[start : start + batch_size] for start in range(0, size, batch_size))
+
+
+def _draw_batches(size: int, batch_size: int) -> Iterator[NDArray[np.int64]]:
+    """Shuffle an epoch one batch at a time (Fisher and Yates), because growing data would soon discard a whole order."""
+    moved: dict[int, int] = {}
+    for start in range(0, size, batch_size):
+        positions = np.arange(start, min(start + batch_size, size))
+        batch = []
+        for position, chosen in zip(positions.tolist(), np.random.randint(positions, size).tolist(), strict=True):
+            batch.append(moved.get(chosen, chosen))
+            moved[chosen] = moved.pop(position, position)
+        yield np.array(batch)

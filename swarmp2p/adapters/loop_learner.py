@@ -79,6 +79,7 @@ class TrainingThreadProxyLearner:
     def __init__(self, model: LoopModel, evaluate: EvaluateFunction | None, names: Mapping[str, Any]) -> None:
         self._model, self._description = model, WeightsWithMetadata({}, **names)
         self._evaluate = evaluate
+        self._count_steps: Callable[[int], int] | None = getattr(model, "count_batch", None)
         self.trained_tensors = LearnerCapabilities(model).trained_tensors
         self.save_personal_weights = self._forward(LearnerCapabilities(model).save_personal_weights)
         self.load_personal_weights = self._forward(LearnerCapabilities(model).load_personal_weights)
@@ -266,9 +267,9 @@ class TrainingThreadProxyLearner:
 
     def count_batch(self, steps: int) -> int:
         """Return the interval's optimizer steps after a batch that followed `steps`. Call this in the training thread."""
-        self._has_trained_ahead |= not self.is_training
-        count: Callable[[int], int] | None = getattr(self._model, "count_batch", None)
-        return steps + 1 if count is None else count(steps)
+        if self._pending_interval is None:
+            self._has_trained_ahead = True
+        return steps + 1 if self._count_steps is None else self._count_steps(steps)
 
     def use_training_plan(self, plan: TrainingPlan) -> None:
         """Pass the plan on to a model that takes one, in the training thread."""

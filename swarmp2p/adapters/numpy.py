@@ -123,7 +123,7 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
     Args:
         weights: The model's arrays by name, as in `SwarmCallback`.
         step: A function that trains `weights` on one batch of its own choice, either in place or by returning new
-            arrays by name. A returned number, such as the loss, is ignored.
+            arrays by name. Returned numbers, such as the loss, are ignored.
         evaluate: A function that takes the weights and returns the manifest's metric on local validation data. With
             `None`, no metrics are reported.
         weight: This member's weight in the merge, which is taken for its number of samples. By default, all members
@@ -193,20 +193,37 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
         """Call the step function `interval` times.
 
         Raises:
-            ConfigError: If the step function returns a list, a tuple or an array instead of arrays by name.
+            ConfigError: If the step function returns arrays without their names, or under unknown ones.
         """
         GeneralMethods.before_training(self)
         self._extra_state.before_training()
         for _ in range(interval):
-            step_result = self._step(self.weights)
-            if isinstance(step_result, Mapping):
-                self.trained_tensors = frozenset()  # A step that returns its arrays cannot lose one by mistake.
-                self._write_arrays(step_result)
-            elif isinstance(step_result, list | tuple) or bool(getattr(step_result, "shape", ())):
-                raise ConfigError(
-                    f"The `step` function returned a {type(step_result).__name__} instead of a dict of named arrays.",
-                    'Return the new weights as a dict, such as {"slopes": …}, or update them in place and return None.',
-                )
+            if (result := self._step(self.weights)) is not None:
+                self._use_step_result(result)
+
+    def _use_step_result(self, result: Any) -> None:
+        is_named = isinstance(result, Mapping)
+        if is_named and result.keys() <= self.weights.keys():
+            self.trained_tensors = frozenset()  # A step that returns its arrays cannot lose one by mistake.
+            self._write_arrays(result)
+        elif self._may_be_weights(result):
+            problem = f"a {type(result).__name__} instead of a dict of named arrays"
+            if is_named:
+                problem = f"{min(result.keys() - self.weights.keys(), key=str)!r}, which is not among the weights"
+            raise ConfigError(
+                f"The `step` function returned {problem}.",
+                f"Return only new weights, in a dict with any of the keys {', '.join(self.weights):.200}, or update them "
+                "in place and return None.",
+            )
+
+    def _may_be_weights(self, result: Any) -> bool:
+        """Return whether a step's result may be more than numbers to report, such as a loss and an accuracy."""
+        if not isinstance(result, Mapping | list | tuple):
+            return bool(getattr(result, "shape", ()))
+        values = result.values() if isinstance(result, Mapping) else result
+        if any(isinstance(value, Mapping | list | tuple) or getattr(value, "shape", ()) for value in values):
+            return True
+        return any(not getattr(array, "shape", ()) for array in self.weights.values())
 
     def evaluate(self) -> Any:
         """Return the validation metric from the user's `evaluate` function, or `None` if no such function was given."""

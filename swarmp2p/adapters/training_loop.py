@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Collection, Mapping
 from contextlib import nullcontext
 from pathlib import Path
-from types import TracebackType
+from types import SimpleNamespace, TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, get_args
 
 from swarmp2p.adapters.extra_state import as_extra_state
@@ -56,6 +56,9 @@ _active_training_loop_thread_local = threading.local()
 """Thread-local state whose `open` attribute holds the unfinished loop that `on_train_begin` started."""
 _completed_swarm_runs: set[tuple[Path, str, str]] = set()
 """The manifest path, home and experiment of each loop in this process that trained in a swarm until it stopped."""
+_process = SimpleNamespace(id=os.getpid())
+"""The ID of this process, which spares each batch a system call."""
+os.register_at_fork(after_in_child=lambda: setattr(_process, "id", os.getpid()))
 
 
 class TrainingLoop:
@@ -249,14 +252,8 @@ class TrainingLoop:
             self._round_counts = status.merged_rounds, status.max_rounds
             self._swarm_key = *self._run_key, self._access.current_experiment()
             if self.stopped and self._swarm_key in _completed_swarm_runs and self._after_end != "load":
-                raise ConfigError(
-                    "This process has already completed a training run in this swarm. A second run would start "
-                    "from the first run's final model, which has already seen the training data.",
-                    'To train again, as with another learning rate, pass a new name such as experiment="second" at '
-                    "every member that uses `create` or `ticket`, and build a new model first. "
-                    "For cross-validation, use `simulate` or create a swarm for each fold (see "
-                    'docs/guides/training/index.md). To load the final model anyway, pass after_end="load".',
-                )
+                self._load_final_model()  # A next stage must start from the same model as without this error.
+                raise self._second_run_error()
             if self.stopped:
                 self._after_merge()
             has_no_progress_output = self._on_round is None and not isinstance(self._peer, ScriptSidePeerProxy)
@@ -271,6 +268,19 @@ class TrainingLoop:
             self._close(SwarmError("closing"))
             raise
         return self
+
+    def _second_run_error(self) -> ConfigError:
+        new_swarm = (
+            'pass a new name such as experiment="second" at every member'
+            if self._access.uses_tickets
+            else "found another swarm, and pass its manifest"
+        )
+        return ConfigError(
+            "This process has already completed a training run in this swarm, which has stopped.",
+            f"To train again, {new_swarm}. Keep the model for a further stage, as in fine-tuning, and otherwise build a "
+            "new one, because this one has seen the training data. For cross-validation, use `simulate` or create a "
+            'swarm for each fold (see docs/guides/training/index.md). To only load the final model, pass after_end="load".',
+        )
 
     @simplify_user_facing_errors()
     def __exit__(
@@ -385,7 +395,6 @@ class TrainingLoop:
             save_state_dict(merged, self._learner.find_personal_weights(which), destination)
         return destination
 
-    @simplify_user_facing_errors()
     def on_batch_end(self, timeout: float | None = None) -> bool:
         """Count one batch, and merge with the swarm after every `sync_interval` optimizer steps.
 
@@ -405,17 +414,24 @@ class TrainingLoop:
             SwarmWaiting: If the merge does not arrive in time. Training may continue. Later calls check for the merge
                 again, and it replaces whatever was trained in the meantime.
         """
-        self._require_open()
+        # A small model's batch takes microseconds, so a batch without a merge only counts and compares.
+        if self._owner != _process.id:
+            with simplify_user_facing_errors():
+                self._require_open()
         learner = self._learner
         if learner.ended:
             self._count_batch_after_stop()
             return False
         earlier_steps = self._interval_batches
-        self._interval_batches = learner.count_batch(earlier_steps)
+        self._interval_batches = steps = learner.count_batch(earlier_steps)
         self._has_trained = True
-        is_accumulating = self._interval_batches == earlier_steps
-        if is_accumulating or (learner.is_training and self._interval_batches < learner.interval):
+        if steps == earlier_steps or (steps < learner.interval and learner.is_training):
             return False
+        with simplify_user_facing_errors():
+            return self._merge(timeout)
+
+    def _merge(self, timeout: float | None) -> bool:
+        learner = self._learner
         waited_already = not learner.is_training
         learner.complete_interval()
         wait_timeout = self._timeout if timeout is None else timeout

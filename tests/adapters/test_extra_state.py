@@ -32,6 +32,7 @@ from swarmp2p.ml.extra_state import decode_state, find_state_tensors
 from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
 from swarmp2p.ml.merge.weights_description import EXTRA_STATE_METADATA_KEY
 from tests.adapters import mistaken_sites
+from tests.adapters.processes import in_processes
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::ResourceWarning"),  # py-libp2p leaves sockets to the garbage collector.
@@ -288,3 +289,23 @@ def test_missing_state_is_never_ignored():
     damaged.metadata[EXTRA_STATE_METADATA_KEY] = "AAAA"
     with pytest.raises(MalformedModel, match="damaged"):
         load_extra_state({}, damaged)
+
+
+def train_on_rank(rank, folder, rpc):
+    torch.distributed.init_process_group("gloo", f"file://{folder}/ranks", rank=rank, world_size=2)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    moments = RunningMoments()
+    create = {"invite": [], "rounds": 3, "sync_interval": 2, "rpc": rpc}
+    options = {"home": folder / "home", "create": create, "listen": "127.0.0.1:0", "weight": 100}
+    with SwarmCallback(model=model, extra_state=moments, **options) as swarm:
+        while not swarm.stopped:
+            moments.update(ROOMS[rank])
+            swarm.on_batch_end()
+    torch.distributed.destroy_process_group()
+    return moments.mean
+
+
+@pytest.mark.long
+def test_all_ranks_load_the_merged_state(tmp_path, chain_url):
+    first, second = in_processes(__name__, "train_on_rank", (0, tmp_path, chain_url), (1, tmp_path, chain_url))
+    assert first == second == pytest.approx(ROOMS[0].mean())

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from swarmp2p import simulate
-from swarmp2p.adapters.jax import JaxModel, SwarmCallback, save_initial_model
+from swarmp2p.adapters.jax import JaxModel, SwarmCallback, load_pytree, save_initial_model
 from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.common.ports import free_ports
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
@@ -40,6 +40,12 @@ def test_weights_round_trip_preserves_the_pytree_structure(tmp_path: Path) -> No
     assert [float(np.sum(each)) for each in jax.tree.leaves(model.weights)] == [12, 6, 1]
     with pytest.raises(SchemaMismatch, match="the tensor rate is missing"):
         model.set_weights({name: value for name, value in first.items() if name != "rate"})
+
+
+def test_complex_leaves_are_saved_and_loaded(tmp_path: Path) -> None:
+    save_initial_model({"w": jax.numpy.array([1 + 2j]), "phase": 1j}, tmp_path / "first.safetensors")
+    loaded = load_pytree({"w": jax.numpy.zeros(1, "complex64"), "phase": 0j}, tmp_path / "first.safetensors")
+    assert (loaded["w"].dtype, loaded["w"][0], loaded["phase"]) == ("complex64", 1 + 2j, 1j)
 
 
 def test_callback_hooks_return_the_current_parameters(monkeypatch: pytest.MonkeyPatch) -> None:

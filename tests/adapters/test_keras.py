@@ -20,7 +20,7 @@ from swarmp2p.adapters.training_loop import TrainingLoop
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmWaiting
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
-from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.ml.merge.tensors import read_schema, read_weights
 from swarmp2p.testing.local_swarm import LocalSwarm, local_draft, local_swarm
 
 pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
@@ -374,3 +374,25 @@ def test_a_layer_that_was_left_out_as_frozen_must_not_train() -> None:
     network.train_on_batch(X, Y)
     with pytest.raises(LearnerFailed, match=r"000\.dense\.kernel"):
         adapter.get_weights()
+
+
+@pytest.mark.long
+def test_the_advice_for_a_second_stage_keeps_the_first(tmp_path: Path, chain_url: str) -> None:
+    whole = model()
+    create = {"invite": [], "rounds": 2, "sync_interval": 4, "rpc": chain_url}
+
+    def fit(**options: Any) -> None:
+        whole.compile("adam", "mse")
+        callback = SwarmCallback(home=tmp_path, create=create, listen="127.0.0.1:0", weight=len(X), **options)
+        whole.fit(X, Y, SIZE, epochs=9, verbose=0, callbacks=[callback])
+
+    whole.layers[0].trainable = False
+    fit()
+    first_stage = whole.get_weights()
+    whole.layers[0].trainable = True
+    with pytest.raises(ConfigError, match=r'experiment="second" at every member\. Keep the model for a further stage'):
+        fit()
+    fit(experiment="second")
+    start = read_weights(tmp_path / "first_model.safetensors")
+    np.testing.assert_array_equal(start["006.dense.kernel"], first_stage[6])
+    assert not np.array_equal(whole.get_weights()[0], first_stage[0])

@@ -6,10 +6,11 @@ os.environ.setdefault("KERAS_BACKEND", "torch")
 
 import keras
 import numpy as np
+import pandas as pd
 import pytest
 
 from swarmp2p import simulate
-from swarmp2p.adapters.keras_learner import KerasLearner
+from swarmp2p.adapters.keras_learner import KerasLearner, _shuffled_batches
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SchemaMismatch
 from swarmp2p.ml.merge.tensors import infer_weights_schema, require_weights_match_schema
 from swarmp2p.testing.memory_swarm import run_memory_swarm
@@ -120,3 +121,29 @@ def test_another_frozen_base_is_refused_unless_it_is_personal() -> None:
     join(1, "!000.*")
     with pytest.raises(SchemaMismatch, match=r"constant tensor 000\.dense\.kernel"):
         join(1, "trainable")
+
+
+@pytest.mark.parametrize("form", ["list", "dict of frames"])
+def test_a_model_may_have_several_inputs_and_outputs(form) -> None:
+    inputs = {name: keras.Input((2,), name=name) for name in "ab"}
+    outputs = {name: keras.layers.Dense(1)(value) for name, value in inputs.items()}
+    x = {"a": pd.DataFrame(X[:, :2]), "b": pd.DataFrame(X[:, 2:])}
+    y = {"a": X[:, :1], "b": X[:, 2:3]}
+    if form == "list":
+        inputs, outputs, x, y = ([*each.values()] for each in (inputs, outputs, x, y))
+    model = keras.Model(inputs, outputs)
+    model.compile(keras.optimizers.SGD(0.3), keras.tree.map_structure(lambda _: "mse", outputs))
+    learner = KerasLearner(model, x, y)
+    learner.train(15)
+    assert learner.weight == len(X)
+    np.testing.assert_allclose(model.get_weights()[0], [[1], [0]], atol=0.01)
+
+
+def test_data_that_have_grown_start_a_whole_epoch_without_shuffling_all_rows(monkeypatch) -> None:
+    targets = [0] * 10
+    batches = _shuffled_batches(targets, 16)
+    next(batches)
+    targets += [0] * 90
+    monkeypatch.delattr(np.random, "permutation")
+    epoch = np.concatenate([next(batches) for _ in range(7)]).tolist()
+    assert epoch != sorted(epoch) == [*range(100)]

@@ -162,7 +162,9 @@ def test_an_interrupted_cell_runs_again_and_ends_with_the_swarms_model(tmp_path:
         loop.on_epoch_end(1)
         loop.on_train_end()
         np.testing.assert_array_equal(model.weights["w"], merged)
-        with pytest.raises(ConfigError, match=r"already completed a training run in this swarm.*experiment=.*simulate"):
+        with pytest.raises(
+            ConfigError, match=r"already completed a training run in this swarm.*its manifest.*simulate"
+        ):
             loop_of(swarm, Counter()).__enter__()
         with loop_of(swarm, Counter(), after_end="load") as again:
             assert again.stopped

@@ -1,14 +1,14 @@
 """A dict of arrays as a learner."""
 
 from collections.abc import MutableMapping
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from swarmp2p import ConfigError, SchemaMismatch
+from swarmp2p import ConfigError, SchemaMismatch, load_weights, simulate
 from swarmp2p.adapters.numpy import NumpyLearner
-from swarmp2p.simulation import simulate
 
 
 def test_set_weights_updates_the_callers_arrays_in_place() -> None:
@@ -38,7 +38,7 @@ def test_step_may_update_arrays_in_place_or_return_them() -> None:
     assert NumpyLearner({}, in_place).evaluate() is None
 
 
-@pytest.mark.parametrize("loss", [0.5, np.float32(0.5), np.array(0.5), 1])
+@pytest.mark.parametrize("loss", [0.5, np.float32(0.5), np.array(0.5), 1, (0.5, 0.9), {"loss": np.float32(0.5)}])
 def test_a_step_may_return_its_loss(loss: Any) -> None:
     def step(weights: MutableMapping[str, Any]) -> Any:
         weights["a"] += 1
@@ -54,9 +54,31 @@ def test_weights_without_names_are_refused(returned: Any) -> None:
     """Nothing would be trained if they were ignored."""
     with pytest.raises(
         ConfigError,
-        match=r"The `step` function returned a \w+ instead of a dict of named arrays\. Return the new weights as a dict",
+        match=r"The `step` function returned a \w+ instead of a dict of named arrays\. Return only new weights",
     ):
         NumpyLearner({"a": np.zeros(1)}, lambda _: returned).train(1)
+
+
+@pytest.mark.parametrize(
+    ("returned", "message"),
+    [({"a": np.ones(1), "loss": 0.5}, "returned 'loss', which is not among the weights"), ((0.5,), "returned a tuple")],
+)
+def test_numbers_that_may_be_weights_are_refused(returned: Any, message: str) -> None:
+    with pytest.raises(ConfigError, match=f"{message}.*the keys a, bias"):
+        NumpyLearner({"a": np.zeros(1), "bias": 0.0}, lambda _: returned).train(1)
+
+
+@pytest.mark.parametrize("method", ["fedavg", "auto"])
+@pytest.mark.parametrize("dtype", [np.complex64, np.complex128])
+def test_complex_arrays_are_trained_and_saved(dtype: Any, method: str, tmp_path: Path) -> None:
+    def make_learner(member: int) -> NumpyLearner:
+        target = [2, 4j][member]
+        return NumpyLearner({"a": np.zeros(1, dtype)}, lambda w: {"a": (w["a"] + target) / 2}, method=method)
+
+    simulate(make_learner, members=2, rounds=5, sync_interval=10).save(tmp_path / "model.safetensors")
+    saved = load_weights(tmp_path / "model.safetensors")["a"]
+    assert saved.dtype == dtype
+    assert saved[0] == pytest.approx(1 + 2j, abs=0.001)
 
 
 def test_another_models_weights_are_refused() -> None:
