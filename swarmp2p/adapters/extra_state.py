@@ -5,7 +5,7 @@ The user's objects are searched anew at each merge, because many of them replace
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,6 +26,7 @@ from swarmp2p.ml.extra_state import (
     find_counts,
     find_state_tensors,
     is_mean,
+    is_moment,
 )
 from swarmp2p.ml.merge.weights_description import (
     EXTRA_STATE_METADATA_KEY,
@@ -63,25 +64,39 @@ def _list_entries(holder: Any) -> Mapping[Any, Any]:
     return entries
 
 
-def _find_slots(holder: Any, path: str = "") -> Iterator[_Slot]:
+def _find_slots(holder: Any, path: str = "") -> list[_Slot]:
     entries = _list_entries(holder)
     subject = f"`extra_state`'s {path.removesuffix('.')!r}" if path else "`extra_state`"
-    if not (entries if isinstance(holder, Mapping) else any(map(_is_numeric, entries.values()))):
-        raise ConfigError(
-            f"{subject} is a {type(holder).__name__} that holds no arrays.",
-            f"Pass arrays or fitted objects by name, {_EXAMPLES}.",
-        )
+    subject += f" is a {type(holder).__name__}"
+    is_dict = isinstance(holder, Mapping)
+    slots = []
+    if not is_dict:
+        _require_only_moments(entries, subject)
     for key, value in entries.items():
         if _is_numeric(value):
-            yield _Slot(f"{path}{key}", entries, key)
-        elif isinstance(holder, Mapping):
-            yield from _find_slots(value, f"{path}{key}.")
-        elif any(is_mean(str(name)) and _is_numeric(each) for name, each in _list_entries(value).items()):
-            # Its own arrays may be anything. `VecNormalize` keeps the last observations, which must not be sent.
+            slots.append(_Slot(f"{path}{key}", entries, key))
+        elif is_dict and not (path and isinstance(value, str | bool | None)):  # `vars` includes an object's settings.
+            slots += _find_slots(value, f"{path}{key}.")
+    if not slots:
+        raise ConfigError(f"{subject} that holds no arrays.", f"Pass arrays or fitted objects by name, {_EXAMPLES}.")
+    return slots
+
+
+def _require_only_moments(attributes: Mapping[str, Any], subject: str) -> None:
+    """Refuse an object with other arrays than moments. They may be one person's values, such as the last observation."""
+    for key, value in attributes.items():
+        if any(is_mean(str(name)) and _is_numeric(each) for name, each in _list_entries(value).items()):
             raise ConfigError(
-                f"{subject} is a {type(holder).__name__}, whose statistics are inside its attribute `{key}`.",
+                f"{subject}, whose statistics are inside its attribute `{key}`.",
                 f"Pass the object that has the mean and the variance as its own attributes, {_EXAMPLES}, or a "
                 "fitted StandardScaler.",
+            )
+    for key, value in attributes.items():
+        if _is_numeric(value) and np.shape(value) and not is_moment(key.rpartition(".")[2]):
+            raise ConfigError(
+                f"{subject}, whose array `{key}` is not named like a mean or a variance, and may reveal single rows.",
+                "Standardize with a mean and a variance. If its arrays may be sent and averaged, pass them by name, or "
+                'all of them as {"name": vars(the_object)}.',
             )
 
 
@@ -161,7 +176,7 @@ class ExtraState:
 
     def write_locally(self, state: Arrays) -> None:
         """Load arrays into the user's objects."""
-        slots = [*_find_slots(self._holder)]
+        slots = _find_slots(self._holder)
         require_matching_shapes({slot.name: slot.entries[slot.key] for slot in slots}, state)
         for slot in slots:
             _write_slot(slot, state[slot.name])

@@ -59,6 +59,13 @@ def is_mean(name: str) -> bool:
     return _MEAN_WORD.search(name) is not None
 
 
+def is_moment(name: str) -> bool:
+    """Return whether an attribute's name is that of a mean, a spread or a number of rows."""
+    words = set(name.split("_"))
+    is_spread = any(words.intersection(known) for known in _SPREAD_WORDS.values())
+    return is_spread or is_mean(name) or _COUNT_NAME.fullmatch(name) is not None
+
+
 def _find_spreads(state: Arrays) -> dict[str, tuple[str, str]]:
     """Return the kind and the mean of each variance or deviation. Their names differ in one word, as `x_var` and `x_mean`."""
     spreads = {}

@@ -17,7 +17,7 @@ import pytest
 import safetensors.numpy
 import safetensors.torch
 import torch
-from sklearn.preprocessing import StandardScaler
+from sklearn.preprocessing import MinMaxScaler, StandardScaler
 
 from swarmp2p import PrivacyBudget, SwarmCallback, TorchLearner, load_extra_state, load_weights, simulate
 from swarmp2p.adapters import jax as jax_adapter
@@ -248,6 +248,11 @@ def test_each_kind_of_array_keeps_its_type():
     assert vars(holder["numbers"]) == {"count": 2, "rate": 2.0, "is_on": False, "name": "room"}
 
 
+def test_all_arrays_of_an_object_are_sent_on_request():
+    sums = SimpleNamespace(total=np.ones(2), name="sums")
+    assert decode_state(ExtraState({"sums": vars(sums)}).add_to({})).keys() == {"sums.total"}
+
+
 @pytest.mark.parametrize(("rows", "mean"), [(9, 0), (10, 5)])
 def test_a_tiny_founder_keeps_its_statistics_out_of_the_initial_model(rows, mean):
     learner = numpy_adapter.NumpyLearner({"w": np.ones(1)}, print, weight=rows, extra_state={"mean": 5.0})
@@ -261,6 +266,7 @@ def test_a_tiny_founder_keeps_its_statistics_out_of_the_initial_model(rows, mean
         ({"means": [1.0]}, "'means' is a list"),
         (np.zeros(2), "Pass arrays or fitted objects by name"),
         (SimpleNamespace(old_obs=np.ones(1), obs_rms=RunningMoments()), "inside its attribute `obs_rms`"),
+        (MinMaxScaler().fit(POOLED), "`min_` is not named like a mean or a variance"),
         ({"table": np.zeros(2**19 + 1)}, "fit into an export"),
     ],
 )
