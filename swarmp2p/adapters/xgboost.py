@@ -234,7 +234,8 @@ class TreeLearner(LoopModel):
         if site.required > 1:
             # A tree sees only the share `subsample` of the rows.
             minimum = math.ceil(site.required / self._params.get("subsample", 1))
-            self._protector = TreeProtector(self._data, minimum, read_learning_rate(self._params))
+            objective = str(self._params.get("objective"))
+            self._protector = TreeProtector(self._data, minimum, objective, read_learning_rate(self._params))
         self._member_index = place
         self._has_fixed_place = place is not None
         self._evaluate = require_callable("evaluate", evaluate)
@@ -248,7 +249,7 @@ class TreeLearner(LoopModel):
         """The intercept from which this member starts if the model has none yet."""
         self._has_given_intercept = self._params.pop("base_score", None) is not None
         if self._protector is not None and not self._has_given_intercept:
-            self._own_intercept = self._protector.protect_intercept(self._own_intercept, self._layout.objective["name"])
+            self._own_intercept = self._protector.protect_intercept(self._own_intercept)
         self._site_weight = measure_site(self._data)
         self._defaults = SiteDefaults(self._params, self._layout.objective["name"], self._data)
         self._trees = PooledTrees.create(

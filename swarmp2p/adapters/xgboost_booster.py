@@ -55,7 +55,9 @@ class BoosterLayout:
         sizes = learner["learner_model_param"]
         return cls(
             learner["objective"],
-            *(int(sizes[name]) for name in ("num_class", "num_target", "num_feature")),
+            int(sizes["num_class"]),
+            int(sizes["num_target"]),
+            int(sizes["num_feature"]),
             learner["feature_names"],
             learner["feature_types"],
             learner["gradient_booster"]["model"]["cats"],

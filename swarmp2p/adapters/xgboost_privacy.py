@@ -27,6 +27,7 @@ _LARGEST_VALUE = float(np.finfo(np.float32).max)
 _GRID_OFFSET = 1 / 3
 """The position of the thresholds within a step of their grid. Measurements with few digits never lie there."""
 _COVER_BITS = 5
+_QUANTILE_LEAF_BITS = 3
 _SITE_WEIGHT_BITS = 8
 _QUANTILE_OBJECTIVES = ("reg:absoluteerror", "reg:quantileerror")
 
@@ -143,10 +144,12 @@ class TreeProtector:
     Args:
         data: The training data.
         minimum: The number of rows behind each published number.
+        objective: The name of the objective.
         learning_rate: The factor by which XGBoost has shrunk the leaves.
     """
 
-    def __init__(self, data: xgboost.DMatrix, minimum: int, learning_rate: float) -> None:
+    def __init__(self, data: xgboost.DMatrix, minimum: int, objective: str, learning_rate: float) -> None:
+        self._objective = objective
         self._data = data
         self._learning_rate = learning_rate or 1.0
         self._matrix = data.get_data().tocsc()
@@ -164,13 +167,13 @@ class TreeProtector:
         counted = values[self.rows]
         return values, np.sort(counted[~np.isnan(counted)])
 
-    def protect_intercept(self, estimates: NDArray[np.float32], objective: str) -> NDArray[np.float32]:
+    def protect_intercept(self, estimates: NDArray[np.float32]) -> NDArray[np.float32]:
         """Return the intercept of each output to publish in place of XGBoost's estimate from the site's labels."""
-        if objective.startswith(("multi:", "rank:", "survival:")) or len(self.rows) < self._minimum:
+        if self._objective.startswith(("multi:", "rank:", "survival:")) or len(self.rows) < self._minimum:
             return estimates  # These depend only on the sizes of classes, which are checked, or are constant.
         labels = self._data.get_label().reshape(self._data.num_row(), -1)[self.rows]
         columns = np.broadcast_to(np.sort(labels, axis=0).T, (len(estimates), len(labels)))
-        protect = self._protect_quantile if objective in _QUANTILE_OBJECTIVES else self._protect_mean
+        protect = self._protect_quantile if self._objective in _QUANTILE_OBJECTIVES else self._protect_mean
         return np.array([*map(protect, estimates, columns)], np.float32)
 
     def _protect_quantile(self, quantile: float, ascending: NDArray[np.float32]) -> float:
@@ -200,8 +203,7 @@ class TreeProtector:
             The new node, and the mean of its leaves.
         """
         if isinstance(node, Leaf):
-            rows = self._minimum * max(1, round(len(published) / self._minimum))
-            leaf = Leaf(node.value, _round_to_bits(node.hessian / max(1, len(trained)) * rows, _COVER_BITS))
+            leaf = self._blur_leaf(node, len(trained), len(published))
             return leaf, leaf
         values = self._column(node.column)[0]
         trained_values = values.take(trained)
@@ -223,6 +225,12 @@ class TreeProtector:
         if isinstance(larger, Leaf) or len(larger_rows) < 2 * self._minimum:
             return self._protect(merge_leaves(node), trained, published)
         return self._protect(larger, larger_rows, published)
+
+    def _blur_leaf(self, leaf: Leaf, trained_rows: int, published_rows: int) -> Leaf:
+        rows = self._minimum * max(1, round(published_rows / self._minimum))
+        cover = _round_to_bits(leaf.hessian / max(1, trained_rows) * rows, _COVER_BITS)
+        is_one_rows_error = self._objective in _QUANTILE_OBJECTIVES
+        return Leaf(_round_to_bits(leaf.value, _QUANTILE_LEAF_BITS) if is_one_rows_error else leaf.value, cover)
 
     def _blur(self, split: Split, values: NDArray[np.float32]) -> Split:
         """Return a split whose condition says nothing about a few of the rows with these `values`."""

@@ -102,7 +102,8 @@ class PooledTrees:
         updates = SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN // divisors
         is_new = updates > 1
         if "origins" in weights:
-            trees = cls(taken > 0, nodes, *(read_words(name).view(np.float32) for name in ADDED_TENSORS))
+            statistics, origins = (read_words(name).view(np.float32) for name in ADDED_TENSORS)
+            trees = cls(taken > 0, nodes, statistics, origins)
             trees._divide_leaves(is_new, trees._invert_shares(is_new))
         else:
             blank = cls.create(*nodes.shape[:3])
@@ -124,7 +125,7 @@ class PooledTrees:
         """Return the total weight of each member's rows at its last step, or 0 if it has no trees."""
         last = np.maximum(self.taken.sum(axis=1) - 1, 0)
         with np.errstate(invalid="ignore"):
-            return np.fmax(self.origins[np.arange(len(last)), last, _WEIGHT].astype(np.float64), 0)
+            return np.asarray(np.fmax(self.origins[np.arange(len(last)), last, _WEIGHT], 0), np.float64)
 
     def _divide_leaves(self, is_new: NDArray[np.bool_], divisors: NDArray[Any]) -> None:
         for member, slot in np.argwhere(is_new):
@@ -159,7 +160,7 @@ class PooledTrees:
             return None
         estimates = first[..., _INTERCEPT]
         if (estimates == estimates[0]).all():
-            return estimates[0]
+            return np.asarray(estimates[0])
         with np.errstate(all="ignore"):  # The caller refuses a result that is not finite.
             values = estimates.astype(np.float64)
             weights = first[:, :1, _WEIGHT].astype(np.float64)

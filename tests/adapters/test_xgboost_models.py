@@ -144,6 +144,14 @@ def test_the_model_stores_a_given_base_score(given, stored):
     assert [read_intercept(each.booster) for each in (*sites, reader)] == [[pytest.approx(stored)]] * 3
 
 
+def test_a_quantile_matrix_trains_like_an_ordinary_one():
+    models = [
+        train({}, [kind(X[site:400:2], PRESSURE[site:400:2]) for site in range(2)], 3)[0].booster.predict(TEST)
+        for kind in (xgboost.DMatrix, xgboost.QuantileDMatrix)
+    ]
+    assert np.abs(models[0] - models[1]).mean() < 1
+
+
 def test_a_late_or_restarted_member_continues_the_same_model():
     def start(place: int) -> TreeLearner:
         return TreeLearner(MULTICLASS, labeled(GRADES)(slice(place, 600, 3)), place=place, members=3, trees=5)
@@ -177,10 +185,10 @@ def test_explanations_resemble_those_of_pooled_training(params, y):
     assert swarm[2] == pytest.approx(pooled[2], rel=0.15)
 
 
-@pytest.mark.parametrize("objective", ["reg:squarederror", "reg:absoluteerror"])
-def test_the_intercept_and_the_covers_single_out_nobody(objective):
+@pytest.mark.parametrize(("objective", "leaks"), [("reg:squarederror", 2), ("reg:absoluteerror", 3)])
+def test_the_intercept_leaves_and_covers_single_out_nobody(objective, leaks):
     assert search_numeric_trees(objective) == []
-    assert len(search_numeric_trees(objective, send_small_groups=True)) == 2
+    assert len(search_numeric_trees(objective, send_small_groups=True)) == leaks
 
 
 def ward_table(wards: list[str]) -> xgboost.DMatrix:

@@ -313,7 +313,7 @@ def search_trees(view: View, reader, rows: np.ndarray) -> list[str]:
 
 
 def search_numeric_trees(objective: str, **options) -> list[str]:
-    """Search the intercept and the covers that a site sends. With these objectives, a cover is a number of rows."""
+    """Search the intercept, leaves and covers that a site sends. With these objectives, a cover is a number of rows."""
     import xgboost
 
     from swarmp2p.adapters.xgboost import TreeLearner
@@ -331,6 +331,9 @@ def search_numeric_trees(objective: str, **options) -> list[str]:
     if np.isclose(y[y != 0, None], [intercept, intercept * len(y)], rtol=1e-6).any():
         leaks.add("the intercept gives a patient's outcome")
     trees = model["gradient_booster"]["model"]["trees"]
+    values = np.array(trees[0]["split_conditions"])[np.array(trees[0]["left_children"]) < 0]
+    if np.isclose(y[y != 0, None], intercept + values / 0.3, rtol=2e-7).any():
+        leaks.add("a leaf gives a patient's outcome")
     leaves = learner.booster.predict(xgboost.DMatrix(x), pred_leaf=True).astype(int).T
     for tree, reached in zip(trees, leaves, strict=True):
         nodes, counts = np.unique(reached, return_counts=True)
