@@ -36,7 +36,14 @@ from swarmp2p.ml.merge.buffers import (
     mark_tensors_non_trainable,
     non_trainable_tensor_names,
 )
-from swarmp2p.ml.merge.tensors import Weights, copy_tensors, read_schema, read_weights, tensor_to_little_endian_bytes
+from swarmp2p.ml.merge.tensors import (
+    Weights,
+    copy_tensors,
+    infer_weights_schema,
+    read_schema,
+    read_weights,
+    tensor_to_little_endian_bytes,
+)
 from swarmp2p.ml.merge.weights_description import EXTRA_STATE_METADATA_KEY, get_metadata
 
 Arrays: TypeAlias = dict[str, NDArray[np.float64]]
@@ -131,11 +138,12 @@ def find_state_tensors(weights: Weights) -> Arrays:
 
     Raises:
         MalformedModel: If the state in an export's header is damaged.
+        SchemaMismatch: If the weights are not tensors by name.
     """
+    names = [*filter(is_state_tensor, infer_weights_schema(weights).by_name())]
     if isinstance(weights, Path):
-        weights = read_weights(weights, names=[*filter(is_state_tensor, read_schema(weights).by_name())])
-    tensors = {name: values for name, values in weights.items() if is_state_tensor(name)}
-    tensors = tensors or _parse_header(get_metadata(weights))
+        weights = read_weights(weights, names=names)
+    tensors = {name: weights[name] for name in names} or _parse_header(get_metadata(weights))
     return {name: np.asarray(values).astype(np.float64) for name, values in tensors.items()}
 
 
