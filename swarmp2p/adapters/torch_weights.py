@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import torch
 from torch.nn.modules.loss import _Loss
+from torch.nn.parameter import is_lazy
 
 from swarmp2p.adapters.extra_state import ExtraState
 from swarmp2p.adapters.frozen_tensors import FrozenTensorCheck
@@ -87,6 +88,7 @@ class TorchModel:
     Raises:
         ConfigError: If `module` is not a module or is sharded in an unsupported way, no tensor would be shared, a
             trainable parameter is missing from the state dict, or the method does not suit the module.
+        SchemaMismatch: If a shared tensor cannot be averaged.
     """
 
     def __init__(
@@ -141,7 +143,6 @@ class TorchModel:
         self._additions = self._unsupplied if share == "trainable" else frozenset()
         """Those of them that are shared all the same. They are optional, because a stored swarm's model may lack them."""
         self._has_warned_of_missing_additions = False
-        self._has_checked_dtypes = False
         warn_if_additions_are_large(inner, self._additions)
         selected |= self._additions
         self._selected_names = {shared_name: name for shared_name, name in tensors.items() if shared_name in selected}
@@ -189,6 +190,9 @@ class TorchModel:
             self._select_tensors(names, local)
 
     def _select_tensors(self, names: dict[str, str], local: Collection[str]) -> None:
+        state = self._module.state_dict()
+        for shared_name, name in names.items():
+            _require_shareable(shared_name, state[name])
         self._shared_names = names
         self._aliases = _find_tied_parameters(self._module, names)
         """The first shared name of each tied parameter, by its further names. A swarm's model may omit those."""
@@ -283,16 +287,11 @@ class TorchModel:
 
         Raises:
             LearnerFailed: If a parameter that was left out as frozen has changed.
-            SchemaMismatch: If a tensor cannot be averaged.
         """
         self._frozen_check.check()
         state = self._module.state_dict()
         for shared_name, name in self._shared_names.items():
-            tensor = gather_tensor(state[name])
-            if not self._has_checked_dtypes:
-                _require_shareable(shared_name, tensor)
-            yield shared_name, tensor
-        self._has_checked_dtypes = True
+            yield shared_name, gather_tensor(state[name])
 
     def describe_weights(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Return copies of the shared `tensors` as an update, with metadata and the training method's own tensors."""
@@ -633,6 +632,8 @@ def _require_named_parameters(module: torch.nn.Module, named: TensorNames, deriv
 
 
 def _require_shareable(name: str, tensor: torch.Tensor) -> None:
+    if is_lazy(tensor) or tensor.is_meta:  # The program may still create its values.
+        return
     try:
         infer_weights_schema({name: tensor})
     except SchemaMismatch as error:

@@ -108,6 +108,6 @@ def test_a_dtype_without_a_mean_is_refused_with_the_share_that_leaves_it_out():
     model = torch.nn.Linear(1, 1)
     model.register_buffer("scale", torch.zeros(2, dtype=torch.float8_e4m3fn))
     with pytest.raises(SchemaMismatch, match="float8") as caught:
-        TorchLearner(model, [], print, weight=10).get_weights()
+        TorchLearner(model, [], print, weight=10)
     assert 'share=["!scale"]' in caught.value.hint
     assert "scale" not in TorchLearner(model, [], print, weight=10, share=["!scale"]).get_weights()

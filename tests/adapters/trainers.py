@@ -354,6 +354,7 @@ def warnings_about_modes(folder: Path) -> dict[str, list[str]]:
         own.add_callback(SwarmTrainerCallback(trainer=own, home=folder, create={"invite": []}))
         with patch("swarmp2p.adapters.torch_trainer.TrainingLoop") as loop:
             loop.return_value.stopped = loop.return_value.__enter__.return_value.stopped = False
+            loop.return_value._learner.is_training = False
             own.train()
         warnings[name] = [record.getMessage() for record in log.buffer]
     return warnings
