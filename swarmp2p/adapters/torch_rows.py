@@ -167,7 +167,10 @@ def _count_reachable_rows(sampler: Any, size: int) -> int | None:
         return int(torch.as_tensor(sampler.weights, device="cpu").count_nonzero())
     if _is_known(sampler, DistributedSampler):  # Some programs use it to deal one dataset to several sites.
         return len(sampler.dataset) if sampler.num_replicas == world_size() else len(sampler) * world_size()
-    rows = _count_distinct_rows(sampler if isinstance(sampler, torch.Tensor) else getattr(sampler, "indices", sampler))
+    listed = sampler if isinstance(sampler, torch.Tensor) else getattr(sampler, "indices", sampler)
+    if listed is not sampler and (find_length(listed) or 0) < (find_length(sampler) or 1):
+        return None  # It fills or empties that list while it draws.
+    rows = _count_distinct_rows(listed)
     # On several ranks, it may list only this rank's part.
     return rows if rows == size or world_size() == 1 else None
 
@@ -182,7 +185,7 @@ def _count_distinct_rows(listed: Any) -> int | None:
     if not items or isinstance(items[0], int | str | tuple):
         with suppress(TypeError):
             return len(set(items))
-    rows = set()
+    rows: set[object] = set()
     for item in items:
         value = item.tolist() if hasattr(item, "tolist") else item
         try:

@@ -37,6 +37,9 @@ class FirstRows(RandomSampler):
     def __iter__(self):
         return iter(self.indices)
 
+    def __len__(self):
+        return len(self.indices)
+
 
 class Uniform:
     """A sampler that counts its passes, also those of its copies."""
@@ -102,6 +105,12 @@ def test_a_sampler_that_states_no_rows_is_left_whole_and_asks_for_a_weight(caplo
 
 def test_an_unknown_sampler_with_short_epochs_stays_below_the_minimum():
     assert KnownRows().count(DataLoader(ROWS, 4, sampler=EvenRows())) == 8
+
+
+def test_indices_that_a_sampler_has_yet_to_fill_are_not_its_rows():
+    sampler = Uniform(ROWS)
+    sampler.indices = []
+    assert RowCounter().count(DataLoader(ROWS, sampler=sampler)) == 100
 
 
 def test_a_wrapped_loader_has_the_rows_of_its_sampler():
