@@ -211,7 +211,7 @@ def _widen_single_entries(model: torch.nn.Module, inputs: _Inputs, dynamic_dims:
 
 
 def _open_session(path: Path) -> Any:
-    import onnxruntime
+    import onnxruntime  # type: ignore[import-untyped]
 
     options = onnxruntime.SessionOptions()
     options.log_severity_level = 4  # A failure is reported as an exception.

@@ -121,7 +121,8 @@ class TorchAutoMethod(FedAvg):
             if all(type(each) is Tensor and each.shape == parameter.shape for each in moments) and state.get("step"):
                 for group in optimizer.param_groups:
                     if "betas" in group and any(each is parameter for each in group["params"]):
-                        return AdamState(*map(as_real, moments), 1 - float(group["betas"][1]) ** float(state["step"]))
+                        first, second = map(as_real, moments)
+                        return AdamState(first, second, 1 - float(group["betas"][1]) ** float(state["step"]))
         return None
 
     def has_momentum(self) -> bool:
