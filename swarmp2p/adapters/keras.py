@@ -51,11 +51,11 @@ from swarmp2p.ml.merge.constant_digests import (
     select_constants,
 )
 from swarmp2p.ml.merge.dataset_labels import describe_labels
-from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.tensors import read_weights, write_weights
 from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.ml.personal_layers import split_personal_layers
+from swarmp2p.peer.files.saved_models import load_weights
 from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
 
 _log = logging.getLogger(__name__)
@@ -140,7 +140,7 @@ class KerasModel:
         self.method = require_general_method(method, "Keras")
         self.has_open_method = False
         self._auto = None if self.method.is_plain else create_auto_training(self._model(), self.variables)
-        self._extra_names = sorted(AUTO_TENSORS) if self._auto else []
+        self._extra_names = sorted(self._auto.names) if self._auto else []
 
     def find_trained_model(self) -> object:
         """Return the model. Peers and simulations call this."""
@@ -306,6 +306,37 @@ def save_initial_model(
     adapter = KerasModel(lambda: model, share, names=names, method=method)
     write_weights(adapter.get_weights(), path, untrained=adapter.untrained())
     ExtraState(extra_state).add_to_file(path)
+
+
+@simplify_user_facing_errors()
+def load_variables(model: keras.Model, source: str | Path | Mapping[str, Any]) -> None:
+    """Load a swarm's model into a Keras model, without a network.
+
+    Unlike `model.set_weights`, this also makes a `Normalization` layer compute with the loaded statistics.
+
+    Args:
+        model: A model that was built as in training. It keeps its frozen variables that the swarm did not share.
+        source: An exported `.safetensors` file, a member's home directory, or the result of `load_weights`.
+
+    Raises:
+        SchemaMismatch: If the saved model and `model` have different variables.
+        ContentUnavailable: If `source` has no model.
+
+    Example:
+        ```python
+        load_variables(model, "best.safetensors")
+        ```
+    """
+    weights = source if isinstance(source, Mapping) else load_weights(source, framework="numpy")
+    variables = {_tensor_name(index, variable): variable for index, variable in enumerate(model.weights)}
+    trainable = {name for name, variable in variables.items() if variable.trainable}
+    if variables and (differing := (weights.keys() - variables.keys()) | (trainable - weights.keys())):
+        name = min(differing)
+        raise SchemaMismatch(
+            f"Only {'the saved model' if name in weights else '`model`'} has the variable {name}.",
+            "Build the model as in training, and freeze the same layers.",
+        )
+    KerasModel(lambda: model, lambda name: name in weights).set_weights(weights)
 
 
 class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras has no types

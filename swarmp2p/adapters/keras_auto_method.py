@@ -22,7 +22,9 @@ def create_auto_training(model: keras.Model, variables: Mapping[str, Any]) -> Au
             if all(key in names for key in keys):
                 batch_norms[BatchNormTensors(*(names[key] for key in keys))] = layer.epsilon
     shapes = {name: variable.shape for name, variable in variables.items()}
-    return AutoTraining(_KerasAccess(model, variables), shapes, batch_norms)
+    training = AutoTraining(_KerasAccess(model, variables), shapes, batch_norms)
+    training.note_tensors(variables)
+    return training
 
 
 class _KerasAccess:

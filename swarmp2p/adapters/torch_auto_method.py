@@ -37,7 +37,6 @@ class TorchAutoMethod(FedAvg):
         super().__init__(
             TrainingMethod("auto"), module, {name: parameters[name] for name in parameters.keys() & shared_names}
         )
-        self.extra_names = self.optional_names = AUTO_TENSORS
         self._is_private = is_private
         self._attached: Sequence[Optimizer] = ()
         self._optimizers: Sequence[Optimizer] = ()
@@ -53,6 +52,8 @@ class TorchAutoMethod(FedAvg):
                 self._attributes.update(zip(names, ((layer, key) for key in _BATCH_NORM_ATTRIBUTES), strict=True))
         shapes = {name: as_real(parameter).shape for name, parameter in self._shared.items()}
         self._training = AutoTraining(self, shapes, batch_norms)
+        self._training.note_tensors(shared_names)
+        self.extra_names = self.optional_names = self._training.names
 
     def attach(self, optimizer: Optimizer | Sequence[Optimizer] | None) -> None:
         given = optimizer if isinstance(optimizer, Sequence) else [optimizer]

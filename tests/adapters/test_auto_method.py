@@ -27,6 +27,7 @@ from swarmp2p.ml.merge.method_tensors import (
     BUDGET_TENSOR,
     MERGES_TENSOR,
     MOMENTUM_TENSOR,
+    RUNNING_MEANS_TENSOR,
     SECOND_MOMENTS_TENSOR,
     without_method_tensors,
 )
@@ -256,15 +257,42 @@ def test_a_rollback_forgets_the_sites_statistics_but_an_absence_does_not():
     assert not shift_in_training(2).any()
 
 
+def test_slow_running_means_keep_up_with_the_momentum():
+    def slow():
+        return nn.Sequential(nn.Linear(64, 48), nn.BatchNorm1d(48, momentum=0.01), nn.ReLU(), nn.Linear(48, 10))
+
+    def make_site(member):
+        def make_step(model, optimizer):
+            def step(x, y):
+                optimizer.zero_grad()
+                cross_entropy(model(x + 2), y).backward()
+                optimizer.step()
+
+            return step
+
+        return make_learner(member, 2, slow, owners=torch.arange(len(Y)), make_step=make_step)
+
+    def lag(**options):
+        """Return the distance of the last model's running mean from the true one, in standard deviations."""
+        (model := slow()).load_state_dict(train(make_site, members=2, rounds=20, **options).final)
+        inputs = model[0](X[TRAINING] + 2).detach()
+        return float(((model[1].running_mean - inputs.mean(0)) / inputs.std(0)).abs().mean())
+
+    earlier_recipe = make_site(0).get_weights()
+    del earlier_recipe[RUNNING_MEANS_TENSOR]
+    assert lag() < lag(initial_model=dict(earlier_recipe)) / 2
+
+
 def continue_from(model, rounds):
     return train(
         partial(make_learner, members=2, make=normed), members=2, rounds=rounds, sync_interval=3, initial_model=model
     ).final
 
 
-def test_training_continues_from_the_archived_model():
-    final = continue_from(ARCHIVE / "2.safetensors", 12)
-    assert_close(final, load_file(ARCHIVE / "2-continued.safetensors"), rtol=0, atol=1e-3)
+@pytest.mark.parametrize("version", [2, 3])
+def test_training_continues_from_the_archived_model(version):
+    final = continue_from(ARCHIVE / f"{version}.safetensors", 12)
+    assert_close(final, load_file(ARCHIVE / f"{version}-continued.safetensors"), rtol=0, atol=1e-3)
 
 
 def test_a_new_swarm_takes_only_the_weights_of_a_model_of_version_1(tmp_path):
@@ -438,5 +466,5 @@ def test_a_callback_shares_its_moments_and_ends_with_the_exported_model(tmp_path
     assert stored[MERGES_TENSOR] == 3
     assert stored[MOMENTUM_TENSOR] > 0
     assert np.median(stored[SECOND_MOMENTS_TENSOR]) > 0
-    assert stored.keys() - final.keys() == AUTO_TENSORS
+    assert stored.keys() - final.keys() | {RUNNING_MEANS_TENSOR} == AUTO_TENSORS
     assert_close(dict(load_weights(home)), dict(final), rtol=0, atol=0)

@@ -16,7 +16,7 @@ from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.sklearn import SklearnLearner
 from swarmp2p.common.ports import free_ports
 from swarmp2p.core.errors import SchemaMismatch
-from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, MOMENTUM_TENSOR, SECOND_MOMENTS_TENSOR
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, MOMENTUM_TENSOR, RUNNING_MEANS_TENSOR, SECOND_MOMENTS_TENSOR
 from swarmp2p.peer.files.saved_models import list_saved_models
 from swarmp2p.testing.memory_swarm import run_memory_swarm
 
@@ -211,7 +211,7 @@ def test_the_founders_learner_decides_over_its_initial_model(tmp_path, saved, me
     swarmp2p.save_initial_model(network(), first := tmp_path / "first.safetensors", method=saved)
     run_memory_swarm({"north": digits_site(0, method=method)}, folder=tmp_path / "homes", rounds=2, initial_model=first)
     stored = read_stored_model(tmp_path / "homes/north")
-    assert AUTO_TENSORS & stored.keys() == (set() if method else AUTO_TENSORS)
+    assert AUTO_TENSORS & stored.keys() == (set() if method else AUTO_TENSORS - {RUNNING_MEANS_TENSOR})
     simulated = simulate(digits_site, members=1, rounds=2, method=method, initial_model=first)
     assert_close(dict(simulated.final), dict(load_weights(tmp_path / "homes/north")))
 

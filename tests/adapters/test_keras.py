@@ -15,10 +15,10 @@ import numpy as np
 import pytest
 
 import swarmp2p
-from swarmp2p.adapters.keras import KerasModel, SwarmCallback, save_initial_model
+from swarmp2p.adapters.keras import KerasModel, SwarmCallback, load_variables, save_initial_model
 from swarmp2p.adapters.training_loop import TrainingLoop
 from swarmp2p.control.terms.manifest import Metric
-from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmWaiting
+from swarmp2p.core.errors import ConfigError, LearnerFailed, SchemaMismatch, SwarmWaiting
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.tensors import read_schema, read_weights
 from swarmp2p.testing.local_swarm import LocalSwarm, local_draft, local_swarm
@@ -45,6 +45,23 @@ def linear(**compiled: Any) -> keras.Model:
     whole = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1, kernel_initializer="zeros")])
     whole.compile(keras.optimizers.SGD(0.1, momentum=0.5), "mse", metrics=["mae"], **compiled)
     return whole
+
+
+@pytest.mark.parametrize("share", [None, "trainable"])
+def test_a_new_model_predicts_like_the_saved_one(share, tmp_path):
+    def build():
+        frozen = keras.layers.Dense(4, trainable=False, kernel_initializer=keras.initializers.HeNormal(0))
+        return keras.Sequential([keras.Input((3,)), keras.layers.Normalization(), frozen, keras.layers.Dense(1)])
+
+    trained, new = build(), build()
+    if share is None:
+        trained.layers[0].adapt(50 + 10 * X)
+    save_initial_model(trained, path := tmp_path / "model.safetensors", share)
+    new.predict(X, verbose=0)
+    load_variables(new, path)
+    np.testing.assert_allclose(new.predict(X, verbose=0), trained.predict(X, verbose=0), rtol=1e-5)
+    with pytest.raises(SchemaMismatch, match="has the variable"):
+        load_variables(linear(), path)
 
 
 class Loop:

@@ -11,6 +11,7 @@ from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors, SiteNormalizati
 from swarmp2p.ml.auto_method.drift import correct_drift
 from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
 from swarmp2p.ml.auto_method.momentum_limits import MAX_ROWS, MomentumBudget
+from swarmp2p.ml.auto_method.running_means import find_running_means
 from swarmp2p.ml.auto_method.second_moments import MomentSummary, iter_blocks
 from swarmp2p.ml.merge.method_tensors import BUDGET_TENSOR, MERGES_TENSOR, MOMENTUM_TENSOR, require_same_method
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_weights, write_weights
@@ -167,6 +168,22 @@ def test_sites_train_the_function_of_the_merged_layer_and_report_the_pooled_vari
         assert predict(merged._replace(scale=update.scale, shift=update.shift), x) == pytest.approx(predict(trained, x))
         variances.append(update.variance)
     assert np.mean(variances, 0) == pytest.approx(merged.variance)
+
+
+@pytest.mark.parametrize(
+    ("mean", "others", "follows"),
+    [
+        ("1.running_mean", ["1.num_batches_tracked"], True),
+        ("002.batch_normalization.moving_mean", [], True),
+        ("batch_stats.BatchNorm_0.mean", [], True),
+        ("norm.mean.value", ["norm.scale.value"], True),
+        ("observations.running_mean", ["observations.count"], False),
+        ("observations.mean.value", ["observations.var.value"], False),
+        ("000.normalization.mean", [], False),
+    ],
+)
+def test_only_the_means_of_batch_norm_follow_the_momentum(mean, others, follows):
+    assert find_running_means([mean, *others]) == ({mean} if follows else set())
 
 
 def test_a_newer_recipe_is_named():

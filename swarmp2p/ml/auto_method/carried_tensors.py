@@ -10,9 +10,16 @@ from typing import Any
 import numpy as np
 
 from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
+from swarmp2p.ml.auto_method.running_means import find_running_means
 from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_non_trainable, parse_json_string_list
 from swarmp2p.ml.merge.floats import TensorElementArray
-from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, BUDGET_TENSOR, FLOOR_METADATA_KEY, MOMENTUM_TENSOR
+from swarmp2p.ml.merge.method_tensors import (
+    AUTO_TENSORS,
+    BUDGET_TENSOR,
+    FLOOR_METADATA_KEY,
+    MOMENTUM_TENSOR,
+    RUNNING_MEANS_TENSOR,
+)
 from swarmp2p.ml.merge.tensors import infer_weights_schema
 from swarmp2p.ml.merge.weights_description import OPTIONAL_TENSORS_METADATA_KEY, WeightsWithMetadata
 from swarmp2p.ml.update_size import TensorRole, tensor_roles
@@ -55,6 +62,16 @@ class CarriedTensors:
         }
         self.reset()
 
+    @property
+    def names(self) -> frozenset[str]:
+        """The names of the tensors that the learner offers."""
+        return frozenset(self._initial)
+
+    def note_tensors(self, names: Collection[str]) -> None:
+        """Offer the further tensors that a model with these tensor `names` needs."""
+        if find_running_means(names):
+            self._initial[RUNNING_MEANS_TENSOR] = np.zeros(1, np.int64)
+
     def reset(self) -> None:
         """Return to the state before the first model."""
         self._received: dict[str, TensorElementArray] = {}
@@ -87,6 +104,7 @@ class CarriedTensors:
 
         Those are the `untrained` ones. By default, they are those of `guess_untrained`.
         """
+        self.note_tensors(weights)
         described = WeightsWithMetadata(weights)
         optional = parse_json_string_list(described.metadata.get(OPTIONAL_TENSORS_METADATA_KEY, "")) or ()
         described = WeightsWithMetadata(described, optional={*optional, *self._initial})

@@ -17,12 +17,13 @@ from swarmp2p.common.files import pwrite_all
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.auto_method.floor import find_floors
 from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
+from swarmp2p.ml.auto_method.running_means import find_running_means
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, extrapolate_model
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.chunk_layout import TensorElementRange, iter_tensor_element_batches, read_in_compute_dtype
 from swarmp2p.ml.merge.floats import FLOATS
 from swarmp2p.ml.merge.mean_rules import AdaptiveServerOptimizer, FedAvgM
-from swarmp2p.ml.merge.method_tensors import BUDGET_TENSOR, MOMENTUM_TENSOR, uses_auto
+from swarmp2p.ml.merge.method_tensors import BUDGET_TENSOR, MOMENTUM_TENSOR, RUNNING_MEANS_TENSOR, uses_auto
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import memory_map_model_file
 
@@ -102,7 +103,8 @@ class AdaptiveMomentumRule(MergedModelAdoptionRule):
         if momentum > 0:
             momentum, budget = budget.spend(momentum, self._interval, merge.change / merge.model, merge.cosine)
         state = {BUDGET_TENSOR: np.array(budget, "<i8").tobytes(), MOMENTUM_TENSOR: np.array(momentum, "<f4").tobytes()}
-        extrapolate_model(ancestors[0], merged, out, momentum, find_floors(model))
+        followers = find_running_means(tensors) if RUNNING_MEANS_TENSOR in tensors else ()
+        extrapolate_model(ancestors[0], merged, out, momentum, find_floors(model), followers)
         with out.open("r+b") as file:
             for name, values in state.items():
                 pwrite_all(file.fileno(), values, tensors[name].start)

@@ -127,13 +127,18 @@ class NesterovMomentumRule(MergedModelAdoptionRule):
 
 
 def extrapolate_model(
-    previous: Path, merged: Path, out: Path, momentum: float, floors: Mapping[str, float] | None = None
+    previous: Path,
+    merged: Path,
+    out: Path,
+    momentum: float,
+    floors: Mapping[str, float] | None = None,
+    followers: Collection[str] = (),
 ) -> None:
-    """Write `merged` plus `momentum` times the change of its trainable tensors since `previous`.
+    """Write `merged` plus `momentum` times the change of its trainable tensors and of `followers` since `previous`.
 
     `floors` is passed to `blend_model_files`.
     """
-    untrained_names = non_trainable_tensor_names(read_schema(merged))
+    untrained_names = non_trainable_tensor_names(read_schema(merged)).difference(followers)
     blend_model_files(
         out, lambda g, z: z + (z - g) * z.dtype.type(momentum), previous, merged, unmixed=untrained_names, floors=floors
     )
