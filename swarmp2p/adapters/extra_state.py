@@ -12,12 +12,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from swarmp2p.adapters.tensor_selection import require_matching_shapes
+from swarmp2p.common.files import expand_user
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.extra_state import (
     FITTED_TENSOR,
     MAX_NUMBERS,
+    STATE_FILE,
     Arrays,
     add_state_tensors,
     compare_paces,
@@ -271,7 +273,7 @@ def load_extra_state(extra_state: Any, source: str | Path | Mapping[str, Any]) -
     Args:
         extra_state: The same structure as in training. Its objects need not be fitted. An empty dict receives every array
             under a name such as `"scaler.mean_"`.
-        source: An exported `.safetensors` file, a member's home directory, or the result of `load_weights`.
+        source: An exported file or directory, a member's home, or the result of `load_weights`.
 
     Raises:
         SchemaMismatch: If the model has no extra state, or `extra_state` has other arrays.
@@ -283,6 +285,8 @@ def load_extra_state(extra_state: Any, source: str | Path | Mapping[str, Any]) -
         swarmp2p.load_extra_state({"scaler": scaler}, "best.safetensors")
         ```
     """
+    if not isinstance(source, Mapping) and (file := expand_user(source) / STATE_FILE).is_file():
+        source = file
     weights = source if isinstance(source, Mapping) else load_weights(source, framework="numpy", shared_only=True)
     state = decode_state(_require_state_tensors(weights))
     for name, values in state.items():

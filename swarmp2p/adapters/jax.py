@@ -1,6 +1,5 @@
 """Swarm learning with JAX, Flax and Optax, through a callback for training steps that return new weights."""
 
-import logging
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -25,7 +24,6 @@ from swarmp2p.peer.files.saved_models import load_weights
 
 Tree = TypeVar("Tree")
 
-_log = logging.getLogger(__name__)
 _WHOLE_STATE = "the NNX model itself, the whole TrainState, or all of Linen's variables"
 
 
@@ -59,14 +57,14 @@ class JaxModel(LoopModel):
             )
         return {leaf.name: jax.numpy.asarray(leaf.value) for leaf in shared}
 
-    def warn_if_statistics_are_missing(self) -> None:
-        """Warn if the pytree has a normalization layer's parameters, but not its running statistics."""
+    def require_statistics(self) -> None:
+        """Raise `ConfigError` if the pytree has a normalization layer's parameters, but not its running statistics."""
         if name := find_layer_without_statistics(self._list_leaves()):
-            _log.warning(
-                "The pytree has %s, but not the running statistics of that layer. The swarm's saved model lacks them, and "
-                "predicts wrongly without a site's own. To share them, pass %s.",
-                name,
-                _WHOLE_STATE,
+            raise ConfigError(
+                f"The pytree has {name}, but not the running statistics of that layer. The swarm's saved model would lack "
+                "them, and predict wrongly.",
+                f"Pass {_WHOLE_STATE}. If each site keeps its own statistics on purpose, or the swarm was created without "
+                "them, pass local_statistics=True.",
             )
 
     def get_weights(self) -> dict[str, Any]:
@@ -152,14 +150,19 @@ def load_pytree(like: Tree, source: str | Path | Mapping[str, Any]) -> Tree:
             f"Cannot load the model into `like`: {differences}.",
             "Pass the same pytree as to the callback. Arrays that the callback did not receive were not saved.",
         )
-    model.warn_if_statistics_are_missing()
     model.set_weights(weights)
     loaded: Tree = model.weights
     return loaded
 
 
 def save_initial_model(
-    weights: Any, path: str | Path, *, method: str = "auto", extra_state: Any = None, **names: Any
+    weights: Any,
+    path: str | Path,
+    *,
+    method: str = "auto",
+    extra_state: Any = None,
+    local_statistics: bool = False,
+    **names: Any,
 ) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
 
@@ -168,11 +171,13 @@ def save_initial_model(
         path: The file to write.
         method: The swarm's training method, `"auto"` or `"fedavg"`.
         extra_state: The fitted state outside the model that the members pass to their callbacks.
+        local_statistics: The value that the members pass to their callbacks.
         **names: The `columns`, `classes` and `vocabulary` (a tokenizer, or words in order) that all members must have
             in common.
     """
     adapter = JaxModel(weights)
-    adapter.warn_if_statistics_are_missing()
+    if not local_statistics:
+        adapter.require_statistics()
     model = adapter if require_general_method(method, "JAX").is_plain else AutoModel(adapter)
     write_weights(WeightsWithMetadata(model.get_weights(), **names), path, untrained=model.untrained())
     ExtraState(extra_state).add_to_file(path)
@@ -190,6 +195,8 @@ class SwarmCallback:
         evaluate: A function that takes merged weights and returns the manifest's metric, or several metrics by name.
         method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
             swarm's (see docs/guides/training/non-iid-data.md).
+        local_statistics: Whether the weights may lack a BatchNorm layer's running statistics. Each site then keeps
+            its own, and the saved model is incomplete.
         **options: Arguments of `TrainingLoop`, such as `weight`, and of `SwarmPeer.open`.
 
     Example:
@@ -210,9 +217,11 @@ class SwarmCallback:
         *,
         evaluate: Callable[[Any], Any] | None = None,
         method: str = "auto",
+        local_statistics: bool = False,
         **options: Unpack[LoopKeywords],
     ) -> None:
         self._model = JaxModel()
+        self._has_local_statistics = local_statistics
         require_callable("evaluate", evaluate)
         arguments: dict[str, Any] = {**options, "method": method}
         if evaluate is not None:
@@ -230,10 +239,12 @@ class SwarmCallback:
             The swarm's current weights.
 
         Raises:
+            ConfigError: If `weights` has a BatchNorm layer without its running statistics.
             SwarmWaiting: If the swarm's model does not arrive within the timeout.
         """
         self._model.weights = weights
-        self._model.warn_if_statistics_are_missing()
+        if not self._has_local_statistics:
+            self._model.require_statistics()
         return self._call_with_weights(weights, self.loop.on_train_begin)
 
     def on_batch_end(self, weights: Tree) -> Tree:

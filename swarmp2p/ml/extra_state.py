@@ -50,6 +50,8 @@ Arrays: TypeAlias = dict[str, NDArray[np.float64]]
 
 FITTED_TENSOR = f"{EXTRA_STATE_PREFIX}:fitted"
 """A tensor that is 0 in a new swarm's initial model, and 1 in an update."""
+STATE_FILE = "extra_state.safetensors"
+"""The file with the tensors in a directory for `from_pretrained`."""
 MAX_NUMBERS = 2**19
 """The most numbers that fit into an export's header, even if all of them are sent as two."""
 
@@ -143,11 +145,12 @@ def find_state_tensors(weights: Weights) -> Arrays:
     names = [*filter(is_state_tensor, infer_weights_schema(weights).by_name())]
     if isinstance(weights, Path):
         weights = read_weights(weights, names=names)
-    tensors = {name: weights[name] for name in names} or _parse_header(get_metadata(weights))
+    tensors = {name: weights[name] for name in names} or parse_state_header(get_metadata(weights))
     return {name: np.asarray(values).astype(np.float64) for name, values in tensors.items()}
 
 
-def _parse_header(metadata: Mapping[str, str]) -> Arrays:
+def parse_state_header(metadata: Mapping[str, str]) -> Arrays:
+    """Return the state's tensors in an export's `metadata`, which may be none."""
     if EXTRA_STATE_METADATA_KEY not in metadata:
         return {}
     try:
@@ -179,7 +182,7 @@ def add_state_tensors(model: Path, own: Arrays, out: Path) -> Path:
     """
     if not own or FITTED_TENSOR in (schema := read_schema(model)).by_name():
         return model
-    tensors = _parse_header(schema.metadata) or own
+    tensors = parse_state_header(schema.metadata) or own
     entries = [(each.name, each.dtype, each.shape) for each in schema.tensors]
     entries += [(name, "F64", values.shape) for name, values in tensors.items()]
     metadata = {key: text for key, text in schema.metadata.items() if key != EXTRA_STATE_METADATA_KEY}

@@ -18,9 +18,10 @@ from swarmp2p.common.files import move_file
 from swarmp2p.core.errors import ConfigError, MalformedModel
 from swarmp2p.core.tensor_schema import canonical_model_file_schema
 from swarmp2p.core.untrusted_json import nesting_depth
+from swarmp2p.ml.extra_state import STATE_FILE, parse_state_header
 from swarmp2p.ml.merge.buffers import parse_json_string_list
 from swarmp2p.ml.merge.dataset_labels import is_complete
-from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, read_schema
+from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, read_schema, write_weights
 from swarmp2p.ml.merge.weights_description import (
     CLASS_NAMES_METADATA_KEY,
     LABELS_METADATA_KEY,
@@ -132,7 +133,10 @@ def write_pretrained_directory(model: Path, directory: Path) -> str:
                     transformers, model_class, written, written / MODEL_FILE, saved, layout.transformers
                 )
                 written = saved
+        if state := parse_state_header(schema.metadata):
+            write_weights(state, written / STATE_FILE)
         directory.mkdir(exist_ok=True)
+        (directory / STATE_FILE).unlink(missing_ok=True)
         for file in sorted(written.iterdir()):
             move_file(file, directory / file.name, directory / f".{file.name}.tmp")
     return warning

@@ -117,18 +117,23 @@ def test_functions_and_settings_come_back_as_they_were():
         JaxModel(object()).get_weights()
 
 
-@pytest.mark.parametrize(("norm", "warns"), [(nnx.BatchNorm, True), (nnx.LayerNorm, False)])
-def test_nnx_parameters_without_their_statistics_are_reported(norm, warns, tmp_path, caplog):
-    model = Network(norm=norm)
-    save_initial_model(nnx.state(model, nnx.Param), tmp_path / "first.safetensors")
-    assert ("not the running statistics" in caplog.text) == warns
+def test_nnx_parameters_without_their_statistics_are_refused(tmp_path):
+    path = tmp_path / "first.safetensors"
+    model = Network(norm=nnx.BatchNorm)
+    with pytest.raises(ConfigError, match="not the running statistics"):
+        save_initial_model(nnx.state(model, nnx.Param), path)
+    save_initial_model(nnx.state(model, nnx.Param), path, local_statistics=True)
+    without_statistics = Network(norm=nnx.LayerNorm)
+    save_initial_model(nnx.state(without_statistics, nnx.Param), path)
 
 
-def test_linen_parameters_without_their_statistics_are_reported(monkeypatch, caplog):
-    callback = SwarmCallback("swarm.toml", weight=1)
+def test_linen_parameters_without_their_statistics_are_refused(monkeypatch):
+    parameters = linen_variables()["params"]
+    with pytest.raises(ConfigError, match=r"has BatchNorm_0\.bias, but not the running statistics"):
+        SwarmCallback("swarm.toml", weight=1).on_train_begin(parameters)
+    callback = SwarmCallback("swarm.toml", weight=1, local_statistics=True)
     monkeypatch.setattr(callback.loop, "on_train_begin", lambda: None)
-    callback.on_train_begin(linen_variables()["params"])
-    assert "has BatchNorm_0.bias, but not the running statistics" in caplog.text
+    assert callback.on_train_begin(parameters) is parameters
 
 
 def test_a_model_is_not_loaded_in_part():

@@ -20,7 +20,7 @@ from transformers import (
     ViTConfig,
 )
 
-from swarmp2p import TorchLearner, load_weights
+from swarmp2p import TorchLearner, load_extra_state, load_weights
 from swarmp2p.adapters import torch_pretrained
 from swarmp2p.adapters.onnx import export_onnx
 from swarmp2p.adapters.torch_weights import TorchModel, save_initial_model
@@ -203,11 +203,13 @@ def test_the_command_exports_a_swarms_adapter(tmp_path, run):
         model(tokens, labels=tokens).loss.backward()
         optimizer.step()
 
-    learner = TorchLearner(model, [TOKENS], step, weight=1, share="trainable")
+    learner = TorchLearner(model, [TOKENS], step, weight=1, share="trainable", extra_state={"mean": 130.0})
     run_memory_swarm({"north": learner}, folder=tmp_path, rounds=1, sync_interval=2)
     command = ("export", "--home", tmp_path / "north", "--latest", "--out-dir")
     assert run(*command, "adapter", "--json").json["file"] == "adapter"
     assert_same_predictions(PeftModel.from_pretrained(base_model(), tmp_path / "elsewhere/adapter"), model)
+    load_extra_state(state := {}, tmp_path / "elsewhere/adapter")
+    assert state == {"mean": 130}
     assert "among the peer's files" in run(*command, tmp_path / "north").err
     assert "does not exist" in run(*command, "no/adapter").err
     assert "either --out or --out-dir" in run(*command, "adapter", "--out", "file").err

@@ -38,6 +38,7 @@ INTERNAL = {
     ),
     "objects: best best_score doubts_direction latest latest_score metric worse": "The stored comparison ignores the key.",
     "objects: members own rounds swarm times training_rounds": "The page's curves have these keys, from two dictionaries.",
+    "objects: base_score max_depth": "These were defaults of XGBoost's parameters.",
     "objects: old_names": "This marked a function that took earlier keywords.",
     **dict.fromkeys(
         (
