@@ -93,6 +93,9 @@ bench-statistics-drafts: $(VENV) $(RDATASETS) ## Count the drafted regressions t
 bench-best-model: $(VENV) $(RDATASETS) ## Compare the swarm's best model with that of pooled validation (has bounds)
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.best_model $(ARGS)
 
+bench-frameworks: $(VENV) ## Compare each framework's saved model with its own pooled training
+	$(BIN)/python -m benchmarks.learning.frameworks $(ARGS)
+
 bench-batches: $(VENV) ## Measure what each framework's adapter adds to a training batch
 	$(BIN)/python -m benchmarks.speed.batches $(ARGS)
 

@@ -52,10 +52,9 @@ class Keras(Recipe):
         self.model.fit(x, y, BATCH_SIZE, EPOCHS, verbose=0, callbacks=callbacks)
 
     def load(self, export: Path) -> None:
-        from safetensors.numpy import load_file
+        from swarmp2p.adapters.keras import load_variables
 
-        weights = load_file(export)
-        self.model.set_weights([weights[name] for name in sorted(weights)])
+        load_variables(self.model, export)
 
     def predict(self, x: Array) -> Array:
         predictions: Array = self.model.predict(x, len(x), verbose=0)

@@ -53,7 +53,7 @@ class SklearnNetwork(Recipe):
     def make_learner(self, x: Array, y: Array) -> Any:
         from swarmp2p.adapters.sklearn import SklearnLearner
 
-        return SklearnLearner(self.model, x, y, classes=self.classes)
+        return SklearnLearner(self.model, x, y, classes=self.classes, batch_size=BATCH_SIZE)
 
     def train(self, x: Array, y: Array, swarm: Swarm) -> None:
         if swarm:
@@ -71,16 +71,15 @@ class SklearnNetwork(Recipe):
 
 
 class SklearnLinear(SklearnNetwork):
-    """A linear model with its default settings. It has no loss for counts."""
+    """A linear model with its default learning rate. It has no loss for counts."""
 
     tasks = ("far from 0", "unscaled", "rare class", "four classes", "state")
 
     def make_estimator(self) -> Any:
         from sklearn.linear_model import SGDClassifier, SGDRegressor
 
-        if self.task.outcome == "class":
-            return SGDClassifier(loss="log_loss", random_state=self.seed)
-        return SGDRegressor(random_state=self.seed)
+        settings = {"max_iter": EPOCHS, "tol": None, "random_state": self.seed}
+        return SGDClassifier(loss="log_loss", **settings) if self.task.outcome == "class" else SGDRegressor(**settings)
 
 
 class TableModel(SklearnNetwork):
