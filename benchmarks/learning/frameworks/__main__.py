@@ -10,7 +10,7 @@ Except in scikit-learn, the learning rate falls linearly to 0, because the last 
 
     far from 0      a number with a mean of 130, which each site standardizes with its own rows
     unscaled        the same number as it is
-    counts          overdispersed counts with a mean of 130
+    counts          overdispersed counts with a mean of 130, which a hand-written loss divides by their mean
     rare class      two classes, of which one has 2% of the rows
     four classes    four classes of different sizes
     state           the four classes with columns near 50, and a model with BatchNorm and dropout, or with a scaler

@@ -32,7 +32,7 @@ class Keras(Recipe):
         if self.task.has_state:
             hidden = [layers.Normalization(), *hidden, layers.BatchNormalization(), layers.Dropout(DROPOUT)]
         model = keras.Sequential([keras.Input((COLUMNS,)), *hidden, layers.Dense(self.task.outputs, activation)])
-        if self.task.scales_outcome:
+        if self.task.standardizes_outcome:
             model.add(layers.Normalization(invert=True))
         return model
 
@@ -43,7 +43,7 @@ class Keras(Recipe):
 
         if self.task.has_state:
             self.model.layers[0].adapt(x)
-        if self.task.scales_outcome:
+        if self.task.standardizes_outcome:
             self.model.layers[-1].adapt(y[:, None])
         loss = {"number": "mse", "count": "poisson", "class": "sparse_categorical_crossentropy"}[self.task.outcome]
         schedule = keras.optimizers.schedules.PolynomialDecay(LEARNING_RATE, EPOCHS * len(x) // BATCH_SIZE, 0)

@@ -67,7 +67,11 @@ class NetworkRecipe(Recipe):
         return {"extra_state": self.scaling}
 
     def scale(self, y: Any) -> Any:
-        return (y - self.scaling["mean"]) / self.scaling["std"] if self.task.scales_outcome else y
+        if not self.task.scales_outcome:
+            return y
+        if self.task.outcome == "count":
+            return y / self.scaling["mean"]
+        return (y - self.scaling["mean"]) / self.scaling["std"]
 
     def load_scaling(self, export: Path) -> None:
         from swarmp2p import load_extra_state
@@ -81,7 +85,7 @@ class NetworkRecipe(Recipe):
         if self.task.outcome == "class":
             return np.asarray(special.softmax(values, axis=1))
         if self.task.outcome == "count":
-            return np.exp(values.ravel())
+            return self.scaling["mean"] * np.exp(values.ravel())
         return self.scaling["mean"] + self.scaling["std"] * values.ravel()
 
 

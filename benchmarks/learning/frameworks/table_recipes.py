@@ -28,7 +28,7 @@ class SklearnNetwork(Recipe):
         from sklearn.preprocessing import StandardScaler
 
         estimator = self.make_estimator()
-        if self.task.scales_outcome:
+        if self.task.standardizes_outcome:
             return TransformedTargetRegressor(estimator, transformer=StandardScaler())
         return make_pipeline(StandardScaler(), estimator) if self.task.has_state else estimator
 

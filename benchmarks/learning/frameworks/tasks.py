@@ -37,7 +37,11 @@ class Task:
     has_state: bool = False
     """Whether the columns are far from 0, and the model has running statistics or a scaler for them."""
     scales_outcome: bool = False
-    """Whether a network learns the outcome in standard deviations from its mean."""
+    """Whether a network learns the outcome in standard deviations from its mean, or a count as a multiple of its mean."""
+
+    @property
+    def standardizes_outcome(self) -> bool:
+        return self.scales_outcome and self.outcome == "number"
 
     def draw(self, rows: int, seed: int, *, as_voxels: bool = False) -> tuple[Array, Array]:
         """Return inputs and outcomes. With `as_voxels`, consecutive rows form smooth images."""
@@ -88,7 +92,7 @@ def _calibration_gap(predictions: Array, observed: Array) -> float:
 TASKS = {
     "far from 0": Task("number", scales_outcome=True),
     "unscaled": Task("number"),
-    "counts": Task("count"),
+    "counts": Task("count", scales_outcome=True),
     "rare class": Task("class", 2),
     "four classes": Task("class", 4),
     "state": Task("class", 4, has_state=True),
