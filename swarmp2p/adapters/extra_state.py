@@ -300,7 +300,7 @@ def _create_missing_slot(holder: Any, name: str, values: Any) -> None:
     if rest and parent in entries:
         _create_missing_slot(entries[parent], rest, values)
     elif isinstance(entries, MutableMapping) and _is_unfitted(entries.get(name), values):
-        entries[name] = np.array(values)
+        entries[name] = np.array(values) if np.ndim(values) else 0  # `_write_slot` keeps a whole number an integer.
 
 
 def _is_unfitted(current: Any, values: Any) -> bool:

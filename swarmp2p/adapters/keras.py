@@ -59,6 +59,7 @@ from swarmp2p.peer.files.saved_models import load_weights
 from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
 
 _log = logging.getLogger(__name__)
+_FLOAT32_ERROR = 1e-6
 _active_fit_thread_local = threading.local()
 """Thread-local state whose `loop` attribute holds the `TrainingLoop` of this thread's unfinished `fit` call.
 
@@ -110,6 +111,7 @@ class KerasModel:
         )
         shared_names = self._statistics.names.union(select_shared_tensor_names(variables, trainable, share))
         self.variables = {name: variable for name, variable in variables.items() if name in shared_names}
+        _unscale_constant_columns(model())
         changing_ids = statistic_ids | {id(variable) for variable in _spectral_norm_vectors(model())}
         self._frozen = {
             name: variable
@@ -487,6 +489,19 @@ def _moving_statistics_variables(model: keras.Model) -> Iterator[Any]:
         is_updated = isinstance(layer, keras.layers.BatchNormalization) and layer.trainable
         if is_updated or isinstance(layer, keras.layers.Normalization):
             yield from layer.non_trainable_weights
+
+
+def _unscale_constant_columns(model: keras.Model) -> None:
+    """Give each constant column of a `Normalization` layer the variance 1, which changes no input at this site.
+
+    Keras would multiply such a column by ten million, and at another site it may vary.
+    """
+    for layer in model._flatten_layers():
+        if isinstance(layer, keras.layers.Normalization) and layer.weights:
+            mean, variance = map(keras.ops.convert_to_numpy, (layer.adapt_mean, layer.adapt_variance))
+            if (is_constant := np.sqrt(variance) <= _FLOAT32_ERROR * np.abs(mean)).any():
+                layer.adapt_variance.assign(np.where(is_constant, 1, variance))
+                layer.finalize_state()
 
 
 def _spectral_norm_vectors(model: keras.Model) -> Iterator[Any]:

@@ -218,13 +218,19 @@ class TreeProtector:
             left, left_mean = self._protect(node.left, trained_sides[0], published_sides[0])
             right, right_mean = self._protect(node.right, trained_sides[1], published_sides[1])
             mean = _join_leaves(left_mean, right_mean)
-            gain = sum(side.hessian * (side.value - mean.value) ** 2 for side in (left_mean, right_mean))
-            return replace(blurred, left=left, right=right, gain=gain / self._learning_rate**2), mean
+            return replace(blurred, left=left, right=right, gain=self._blur_gain(node, left_mean, right_mean)), mean
         left_rows, right_rows = trained_sides
         larger, larger_rows = (node.left, left_rows) if len(left_rows) >= len(right_rows) else (node.right, right_rows)
         if isinstance(larger, Leaf) or len(larger_rows) < 2 * self._minimum:
             return self._protect(merge_leaves(node), trained, published)
         return self._protect(larger, larger_rows, published)
+
+    def _blur_gain(self, split: Split, left: Leaf, right: Leaf) -> float:
+        """Return the gain of a trained split whose published sides have the means `left` and `right`."""
+        if self._objective in _QUANTILE_OBJECTIVES:  # Their gain counts the signs of errors, which no leaf shows.
+            return _round_to_bits(split.gain, _QUANTILE_LEAF_BITS)
+        mean = _join_leaves(left, right)
+        return sum(side.hessian * (side.value - mean.value) ** 2 for side in (left, right)) / self._learning_rate**2
 
     def _blur_leaf(self, leaf: Leaf, trained_rows: int, published_rows: int) -> Leaf:
         rows = self._minimum * max(1, round(published_rows / self._minimum))

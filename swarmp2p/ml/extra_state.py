@@ -7,6 +7,7 @@ sent as two tensors: `NAME:shift` is the site's mean minus the mean in the model
 variance plus the square of that shift. After a merge, the second minus the square of the first is the pooled variance. For
 example, two sites with the means 10 and 20 and a variance of 1 load a mean of 10. They send (0, 1) and (10, 101), which merge
 into (5, 51) and give 51 - 25 = 26. A standard deviation is squared first, and sent as `NAME:deviation`.
+Scalers give a constant column the deviation 1, so exactly 1 is sent as 0, and a merged 0 becomes 1.
 
 A running mean moves by the share that the new rows have in its count. If all sites went on from one count, a site that sees
 three times as many rows would move three times as far, on top of its weight. Each site therefore trains with the count times
@@ -58,6 +59,8 @@ MAX_NUMBERS = 2**19
 _MEAN_WORD = re.compile(r"(?<![a-z])(means?|mu|avg|average)(?![a-z])(?!.*\.)")
 _COUNT_NAME = re.compile(r"_?(count|n|n(um)?_samples(_seen)?)_?")
 _MAX_ENCODED_COUNT = 40
+_ROUNDING_ERROR = 1e-12
+"""The deviation, relative to the mean, up to which a column counts as constant."""
 _SPREAD_WORDS = {
     "variance": ("var", "vars", "variance", "variances"),
     "deviation": ("std", "stds", "stddev", "sd", "sigma", "scale"),
@@ -101,7 +104,8 @@ def encode_state(state: Arrays, loaded: Arrays | None = None, paces: Arrays | No
     tensors = dict(state)
     for name, (kind, mean) in _find_spreads(state).items():
         shift = state[mean] - (loaded or {}).get(mean, state[mean])
-        variance = tensors.pop(name) ** (2 if kind == "deviation" else 1)
+        spread = tensors.pop(name)
+        variance = np.where(spread == 1, 0, spread**2) if kind == "deviation" else spread
         tensors[f"{name}:shift"] = shift
         tensors[f"{name}:{kind}"] = variance + shift**2
     for name in find_counts(state):
@@ -117,11 +121,14 @@ def decode_state(tensors: Arrays) -> Arrays:
     for key in [*state]:
         name, _, kind = key.rpartition(":")
         if kind in _SPREAD_WORDS and f"{name}:shift" in state:
-            variance = np.maximum(state.pop(key) - state.pop(f"{name}:shift") ** 2, 0)
-            state[name] = np.sqrt(variance) if kind == "deviation" else variance
+            state[name] = np.maximum(state.pop(key) - state.pop(f"{name}:shift") ** 2, 0)
         elif kind == "count" and f"{name}:pace" in state:
             state[name] = _decode_count(state.pop(key))
             del state[f"{name}:pace"]
+    for name, (kind, mean) in _find_spreads(state).items():
+        if kind == "deviation":
+            deviation = np.sqrt(state[name])
+            state[name] = np.where(deviation <= _ROUNDING_ERROR * np.abs(state[mean]), 1.0, deviation)
     return state
 
 

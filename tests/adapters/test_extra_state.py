@@ -315,3 +315,17 @@ def train_on_rank(rank, folder, rpc):
 def test_all_ranks_load_the_merged_state(tmp_path, chain_url):
     first, second = in_processes(__name__, "train_on_rank", (0, tmp_path, chain_url), (1, tmp_path, chain_url))
     assert first == second == pytest.approx(ROOMS[0].mean())
+
+
+@pytest.mark.parametrize("sizes", [(600, 300, 100), (500, 200, 300)])
+def test_a_reloaded_scaler_transforms_like_the_pooled_one_with_constant_columns(sizes):
+    x = np.column_stack([np.random.default_rng(0).normal(size=(1000, 2)) / 100, np.full(1000, 0.1)])
+    x[-sizes[-1] :, 1] = 0
+    sites = np.split(x, np.cumsum(sizes[:-1]))
+
+    def make_learner(member):
+        state = {"scaler": StandardScaler().fit(sites[member])}
+        return numpy_adapter.NumpyLearner({"w": np.zeros(1)}, id, weight=sizes[member], extra_state=state)
+
+    load_extra_state({"scaler": (loaded := StandardScaler())}, simulate(make_learner, members=3, rounds=3).final)
+    np.testing.assert_allclose(loaded.transform(x + 1), StandardScaler().fit(x).transform(x + 1), rtol=1e-6)

@@ -64,6 +64,14 @@ def test_a_new_model_predicts_like_the_saved_one(share, tmp_path):
         load_variables(linear(), path)
 
 
+def test_a_column_that_is_constant_at_the_founder_keeps_its_size():
+    (layer := keras.layers.Normalization()).adapt(np.column_stack([X[:, 0], np.zeros(len(X)), np.full(len(X), 0.1)]))
+    scaled = keras.Sequential([keras.Input((3,)), layer])
+    KerasModel(lambda: scaled)
+    expected = (1 - X[:, 0].mean()) / X[:, 0].std(), 1, 0.9
+    assert scaled.predict(np.ones((1, 3)), verbose=0)[0] == pytest.approx(expected, rel=1e-4)
+
+
 class Loop:
     """A fake `TrainingLoop` whose merges set every weight to 1."""
 

@@ -248,3 +248,15 @@ def test_another_sites_impossible_numbers_are_refused(tensor, index, value, mess
     sites[0].set_weights(merged)
     with pytest.raises(SchemaMismatch, match=message):
         sites[0].train(1)
+
+
+def test_the_gain_of_absolute_errors_has_the_units_of_pooled_training():
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(1000, 2))
+    y = 100 + 10 * (x[:, 0] + rng.normal(size=1000))
+    params = {"objective": "reg:absoluteerror", "max_depth": 2, "nthread": 1}
+    sites = [TreeLearner(params, xgboost.DMatrix(x[site::2], y[site::2]), members=2, trees=5) for site in range(2)]
+    simulate(lambda member: sites[member], members=2, rounds=5, sync_interval=1)
+    pooled = xgboost.train(params, xgboost.DMatrix(x, y), 5)
+    gains = [model.get_score(importance_type="total_gain")["f0"] for model in (sites[0].booster, pooled)]
+    assert gains[0] == pytest.approx(gains[1], rel=0.25)
