@@ -4,8 +4,8 @@
 
 # Any image of Debian 12 or 13. Later ones have a Python that swarmp2p does not support.
 ARG BASE=debian:bookworm-slim
-# Any image that has Go 1.25 or later in /usr/local/go.
-ARG GO=golang:1.26-bookworm
+# Any image that has Go 1.27 or later in /usr/local/go.
+ARG GO=golang:1.27-bookworm
 
 FROM $GO AS go
 

@@ -75,7 +75,7 @@ $(FORGE_OUTPUT): | $(NODE)
 	@touch $@
 
 $(VALIDATOR): $(wildcard validator/*.*) | $(DEMO)
-	@tools/system-packages go 25
+	@tools/system-packages go 27
 	wheel="$$($(BIN)/python tools/build_cache.py validator dist --go --input validator --input LICENSE -- \
 		$(BIN)/python validator/build_wheel.py {out})" && $(BIN)/python tools/uv pip install --quiet --reinstall "$$wheel"
 	@touch $@
@@ -88,8 +88,11 @@ $(KUBO): tools/kubo interop/kubo/go.mod interop/kubo/go.sum
 	@tools/kubo
 	@touch $@
 
-$(JAVASCRIPT): tools/javascript interop/package.json interop/package-lock.json | $(INTEROP)
-	@tools/javascript $(BIN)/python
+# The packages' install scripts would download binaries for transports that are not used. The only peer dependency is React
+# Native, which Node.js does not need.
+$(JAVASCRIPT): interop/package.json interop/package-lock.json
+	@tools/system-packages node
+	cd interop && npm ci --ignore-scripts --no-audit --no-fund --omit=peer --loglevel=error
 	@touch $@
 
 $(HIVEMIND): tools/hivemind benchmarks/speed/compare/requirements.txt $(VENV)
@@ -121,7 +124,7 @@ $(MIGRATION): tools/migration interop/acceptance/migration/requirements.txt cons
 	@tools/migration $(BIN)/python
 
 $(TRACKING): $(VENV)
-	$(BIN)/python tools/uv pip install --quiet --target .tools/tracking mlflow==3.18.2 wandb==0.31.0
+	$(BIN)/python tools/uv pip install --quiet --target .tools/tracking mlflow==3.19.0 wandb==0.32.0
 	@touch $@
 
 $(SITE_TOOLS): tools/docs/requirements.txt constraints.txt | $(DEMO)
@@ -151,7 +154,7 @@ types: $(VENV) ## Check the source's types with mypy
 	$(BIN)/python -m tools.run_mypy
 
 lint-workflows: ## Check the GitHub Actions workflow with actionlint, which needs Go
-	@tools/system-packages go 25
+	@tools/system-packages go 27
 	go run github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
 
 quick: $(VENV) ## Run the quick tests, e.g. ARGS="tests/core -k slices"
@@ -176,11 +179,11 @@ contracts: $(NODE) $(FORGE_OUTPUT) ## Test the contracts, and check their format
 validator: $(VALIDATOR) ## Build the validator's wheel with Go, and install it into .venv
 
 validator-wheels: ## Build the validator's wheels for Linux and macOS in dist/
-	@tools/system-packages go 25
+	@tools/system-packages go 27
 	$(PYTHON) validator/build_wheel.py dist --all
 
 dist: $(DEMO) ## Build the source distribution and the wheels for plain pip in dist/VERSION/, with checksums and a bill of materials
-	@tools/system-packages go 25
+	@tools/system-packages go 27
 	@tools/system-packages compiler $(BIN)/python
 	@tools/system-packages gmp
 	$(BIN)/python tools/build_release.py dist $(ARGS)

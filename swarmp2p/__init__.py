@@ -20,9 +20,9 @@ import sys
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-if sys.version_info < (3, 11):  # noqa: UP036  # A source checkout can be run with any Python version.
+if sys.version_info < (3, 13):  # noqa: UP036  # A source checkout can be run with any Python version.
     raise ImportError(
-        "swarmp2p requires Python 3.11 or later, but is running on Python "
+        "swarmp2p requires Python 3.13 or later, but is running on Python "
         + sys.version.split()[0]
         + ", "
         + sys.executable

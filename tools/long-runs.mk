@@ -155,7 +155,7 @@ accept-release-hospitals: $(VENV) ## Release set: the five commands, a study tha
 
 accept-release-failures: $(VENV) $(NODE) $(VALIDATOR) ## Release set: a killed leader, a lost site, a restored backup, a partition, dishonest members and host faults
 	@tools/system-packages bubblewrap
-	@tools/system-packages go 25
+	@tools/system-packages go 27
 	$(JOURNEYS) \
 		"interop/apps/test_demo.py::test_masked_swarm_recovers_from_a_killed_peer[leader-claim]" \
 		interop/acceptance/embedding/accept_validators.py::test_four_apps_finish_without_their_founder \
@@ -284,20 +284,20 @@ accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## Test installation without a comp
 	@tools/system-packages network
 	@tools/system-packages podman
 	@tools/system-packages slurm
-	@tools/system-packages go 25
+	@tools/system-packages go 27
 	@tools/apptainer
 	$(if $(ARGS),,$(BIN)/python -m pytest -rP -m serial interop/acceptance/deploy/accept_*.py)
 	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 \
 		$(or $(ARGS),-m "not serial and not long" interop/acceptance/deploy/accept_*.py)
 
 accept-packaging: $(VENV) ## Build a release, install the wheel, the sdist and a Git URL on Python 3.11 and 3.13, and test the dependencies' lower bounds
-	@tools/system-packages go 25
+	@tools/system-packages go 27
 	@tools/system-packages bubblewrap
 	@tools/system-packages gmp
 	$(BIN)/python -m pytest -rP -m packaging interop/manual/test_packages.py interop/acceptance/packaging/accept_*.py $(ARGS)
 
 accept-pip: $(VENV) $(DEBIAN_ROOT) ## Install a release and a Git URL with plain pip in a Debian without a compiler, and train; needs root
-	@tools/system-packages go 25
+	@tools/system-packages go 27
 	@tools/system-packages gmp
 	@tools/system-packages podman
 	$(BIN)/python -m pytest -rP interop/acceptance/plain_pip.py $(ARGS)

@@ -51,7 +51,7 @@ jobs:
       - uses: actions/setup-go@v6
         id: go
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
       - uses: actions/cache@v4
         with:
@@ -97,7 +97,7 @@ jobs:
             3.13
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: validator/go.sum
       - run: make demo
       - if: runner.os == 'macOS'

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import trio
@@ -48,8 +48,6 @@ BLOCK_TIME = 1.0
 PEER_SETTINGS = PeerSettings(
     leader_timeout=20.0, fetch_timeout=10.0, slack=2.0, stagger=0.5, announce_interval=1.0, linger=1.0
 )
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -208,7 +206,7 @@ def chain_host(links: Links | None) -> str:
     return "127.0.0.1" if links is None else BRIDGE_ADDRESS
 
 
-def on_anvil(block_time: float | None, work: Callable[[str], T], host: str = "127.0.0.1") -> T:
+def on_anvil[T](block_time: float | None, work: Callable[[str], T], host: str = "127.0.0.1") -> T:
     """Start anvil on `host`, and call `work` with its URL.
 
     A separate thread manages anvil, so that Ctrl-C or SIGTERM interrupts `work` and lets it clean up.

@@ -2,16 +2,12 @@
 
 from collections.abc import Callable, Hashable, Sequence
 from random import Random
-from typing import TypeVar
-
-Kind = TypeVar("Kind")
-Case = TypeVar("Case", bound=Hashable)
 
 OVERSAMPLING_FACTOR = 3
 """The factor by which a site sees each of its own kinds more often than each of the other kinds."""
 
 
-def generate_site_data(
+def generate_site_data[Kind, Case: Hashable](
     sites: Sequence[str],
     kinds: Sequence[Kind],
     make_case: Callable[[str, Kind, Random], Case],

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -32,10 +32,9 @@ WITH_PERMITS = {
 """The functions that the library's client never calls."""
 NOT_RECORDED = {"Joined", "Failed", "Aborted", "Addressed", "Bound"}
 """Events of which the library keeps no record."""
-T = TypeVar("T")
 
 
-async def in_thread(work: Callable[..., T], *arguments: Any) -> T:
+async def in_thread[T](work: Callable[..., T], *arguments: Any) -> T:
     """Run blocking web3.py code in a thread, because the embedded chain shares this event loop."""
     return await trio.to_thread.run_sync(work, *arguments)
 

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, chdir
 from pathlib import Path
-from typing import TypeVar
 
 from click.testing import CliRunner
 
@@ -19,10 +18,8 @@ from swarmp2p.cli import cli
 LIMIT = 600.0
 """The seconds after which a wait counts as hung. Scripts and long runs need it, and other tests have a watchdog too."""
 
-ResultT = TypeVar("ResultT")
 
-
-def wait_until(
+def wait_until[ResultT](
     condition: Callable[[], ResultT], describe: Callable[[], str] = str, *, interval: float = 0.05, limit: float = LIMIT
 ) -> ResultT:
     """Poll `condition`, and return its first true value. Any failure, also the watchdog's, shows `describe()`."""

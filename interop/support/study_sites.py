@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from interop.support.cli_runner import LIMIT, Command, Site, edit, tickets_of, wait_until
 from interop.support.namespaces import Namespace, require_tools
@@ -22,7 +22,6 @@ FIREWALL = (
     "table inet firewall {{ chain incoming {{ type filter hook input priority 0; policy drop; "
     "iif lo accept; ct state established accept; {} }}; }}"
 )
-ResultT = TypeVar("ResultT")
 
 
 class Hospital(Site):
@@ -186,7 +185,7 @@ class Consortium:
             site.serve()
         self.wait(lambda: all("The first swarm, heart, has stopped" in site.service.said for site in self.sites))
 
-    def wait(self, condition: Callable[[], ResultT], limit: float = LIMIT) -> ResultT:
+    def wait[ResultT](self, condition: Callable[[], ResultT], limit: float = LIMIT) -> ResultT:
         """Poll until `condition` returns a true value, and fail with all services' output if it never does."""
 
         def check() -> ResultT:

@@ -2,9 +2,6 @@
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import TypeVar
-
-BatchT = TypeVar("BatchT")
 
 MAX_REPLAYED_ROWS = 1_000_000
 MAX_REPLAYED_BATCHES = 20_000
@@ -18,7 +15,7 @@ def locate_batch(earlier_batches: int, batches_per_epoch: int, rows: int) -> tup
     return epochs % (max_epochs + 1), batches
 
 
-def skip_earlier_batches(
+def skip_earlier_batches[BatchT](
     batches: Iterator[BatchT], earlier_batches: int, rows: int, batches_per_epoch: int
 ) -> Iterator[BatchT]:
     """Return an endless iterator over the indices of batches, advanced by about `earlier_batches`."""

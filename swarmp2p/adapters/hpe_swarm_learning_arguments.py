@@ -7,7 +7,7 @@ import functools
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from swarmp2p.adapters.keywords import NewSwarm
 from swarmp2p.adapters.swarm_access import has_ticket_or_create
@@ -16,8 +16,6 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.rule import parse_rule_id
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.sandbox.script_api import get_script_context, load_swarm_manifest_for_script
-
-ConstructorT = TypeVar("ConstructorT", bound=Callable[..., None])
 
 
 class RelativeWeight(int):
@@ -196,7 +194,9 @@ def find_missing_callback_arguments(arguments: Collection[str], *required: str) 
     ]
 
 
-def explain_missing_callback_arguments(*required: str) -> Callable[[ConstructorT], ConstructorT]:
+def explain_missing_callback_arguments[ConstructorT: Callable[..., None]](
+    *required: str,
+) -> Callable[[ConstructorT], ConstructorT]:
     """Create a decorator that makes a callback's constructor raise a helpful error if it gets no manifest (the swarm's
     configuration file).
 
@@ -224,7 +224,7 @@ def explain_missing_callback_arguments(*required: str) -> Callable[[ConstructorT
     return decorate
 
 
-def accepts_hpe_arguments(init: ConstructorT) -> ConstructorT:
+def accepts_hpe_arguments[ConstructorT: Callable[..., None]](init: ConstructorT) -> ConstructorT:
     """Decorate a callback's constructor so that it also accepts HPE Swarm Learning's argument names.
 
     The constructor's first argument must be the manifest. It receives translated arguments, such as `weight` for

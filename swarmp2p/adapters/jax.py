@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 import jax
 import numpy as np
@@ -21,8 +21,6 @@ from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.auto_learner import AutoModel
 from swarmp2p.peer.files.saved_models import load_weights
-
-Tree = TypeVar("Tree")
 
 _WHOLE_STATE = "the NNX model itself, the whole TrainState, or all of Linen's variables"
 
@@ -118,7 +116,7 @@ def _convert_like(merged: Any, leaf: Any) -> Any:
 
 
 @simplify_user_facing_errors()
-def load_pytree(like: Tree, source: str | Path | Mapping[str, Any]) -> Tree:
+def load_pytree[Tree](like: Tree, source: str | Path | Mapping[str, Any]) -> Tree:
     """Load a swarm's model into a pytree, without a network.
 
     Args:
@@ -229,7 +227,7 @@ class SwarmCallback:
         self.loop = TrainingLoop(manifest, self._model, **arguments)
         """The underlying `TrainingLoop`, which provides `stopped`, `history`, `result`, `progress` and `save`."""
 
-    def on_train_begin(self, weights: Tree) -> Tree:
+    def on_train_begin[Tree](self, weights: Tree) -> Tree:
         """Join the swarm and load its current model.
 
         Args:
@@ -247,7 +245,7 @@ class SwarmCallback:
             self._model.require_statistics()
         return self._call_with_weights(weights, self.loop.on_train_begin)
 
-    def on_batch_end(self, weights: Tree) -> Tree:
+    def on_batch_end[Tree](self, weights: Tree) -> Tree:
         """Count one training step, and merge with the swarm after every `sync_interval` steps.
 
         Args:
@@ -261,7 +259,7 @@ class SwarmCallback:
         """
         return self._call_with_weights(weights, self.loop.on_batch_end)
 
-    def on_train_end(self, weights: Tree) -> Tree:
+    def on_train_end[Tree](self, weights: Tree) -> Tree:
         """End local training, and take part in the remaining rounds until the swarm stops.
 
         Args:
@@ -275,7 +273,7 @@ class SwarmCallback:
         """
         return self._call_with_weights(weights, self.loop.on_train_end)
 
-    def _call_with_weights(self, weights: Tree, call: Callable[[], object]) -> Tree:
+    def _call_with_weights[Tree](self, weights: Tree, call: Callable[[], object]) -> Tree:
         self._model.weights = weights
         call()
         merged: Tree = self._model.weights

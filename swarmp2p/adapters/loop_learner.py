@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import copy_context
 from pathlib import Path
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias
 
 from swarmp2p.adapters.extra_state import ExtraState
 from swarmp2p.adapters.keywords import PostTrainingParticipationMode
@@ -31,8 +31,6 @@ from swarmp2p.sandbox.prediction import PredictFunction
 from swarmp2p.sandbox.script_api import (
     TrainingScriptContext,
 )
-
-ResultT = TypeVar("ResultT")
 
 SHUTDOWN_POLL_INTERVAL = 1.0
 """Seconds between a waiting thread's checks of whether the process was asked to terminate."""
@@ -250,14 +248,14 @@ class TrainingThreadProxyLearner:
             if request is not None:
                 request[1].set_exception(SwarmError("Cannot access the model, because the training loop has ended."))
 
-    def _call_in_training_thread(self, function: Callable[[], ResultT]) -> ResultT:
+    def _call_in_training_thread[ResultT](self, function: Callable[[], ResultT]) -> ResultT:
         future: Future[ResultT] = Future()
         self._requests.put((function, future))
         if self._closed:
             self.close()
         return future.result()
 
-    def _forward(self, method: Callable[[Path], ResultT] | None) -> Callable[[Path], ResultT] | None:
+    def _forward[ResultT](self, method: Callable[[Path], ResultT] | None) -> Callable[[Path], ResultT] | None:
         """Make an optional method of the model run in the training thread."""
         return None if method is None else lambda path: self._call_in_training_thread(lambda: method(path))
 
@@ -349,7 +347,7 @@ class TrainingThreadProxyLearner:
         finally:
             self._starting_weights = None
 
-    def read_weights_in_place(self, read: Callable[[Mapping[str, Any]], ResultT]) -> ResultT:
+    def read_weights_in_place[ResultT](self, read: Callable[[Mapping[str, Any]], ResultT]) -> ResultT:
         """Call `read` with the weights that `get_weights` would return, but without copying them if the model allows it.
 
         The call runs in the training thread, so the weights cannot change in the meantime.

@@ -3,13 +3,11 @@
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from fnmatch import fnmatchcase
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import numpy as np
 
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-
-ArgumentT = TypeVar("ArgumentT")
 
 _log = logging.getLogger(__name__)
 
@@ -137,7 +135,7 @@ def require_matching_shapes(model_arrays: Mapping[str, Any], weights: Mapping[st
             )
 
 
-def require_callback_argument(value: ArgumentT | None, name: str) -> ArgumentT:
+def require_callback_argument[ArgumentT](value: ArgumentT | None, name: str) -> ArgumentT:
     """Return the value of a required callback argument, or raise `ConfigError` if it is `None`.
 
     Such an argument defaults to `None` only because it comes after the optional `manifest` parameter in the signature.
@@ -149,7 +147,7 @@ def require_callback_argument(value: ArgumentT | None, name: str) -> ArgumentT:
     return value
 
 
-def require_callable(name: str, value: ArgumentT) -> ArgumentT:
+def require_callable[ArgumentT](name: str, value: ArgumentT) -> ArgumentT:
     """Return `value` if it is callable or `None`, and otherwise raise `ConfigError`.
 
     This catches mistakes such as `evaluate=accuracy()` when training starts instead of at the first merge.

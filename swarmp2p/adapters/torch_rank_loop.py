@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from multiformats import CID
 
@@ -24,8 +24,6 @@ from swarmp2p.sandbox.script_api import ScriptSidePeerProxy
 
 if TYPE_CHECKING:
     from swarmp2p.peer import BlockingSwarmPeer
-
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +106,7 @@ class MultiRankTrainingLoop(TrainingLoop):
         self._mirrored, self.result = state, state.result
         self.history += state.new_rounds
 
-    def _run_on_rank_zero(self, operation: Callable[[], ResultT], name: str) -> ResultT:
+    def _run_on_rank_zero[ResultT](self, operation: Callable[[], ResultT], name: str) -> ResultT:
         return operation() if self._replicas is None else self._replicas.run(operation, name)
 
     def _create_peer(self, *arguments: Any, **options: Any) -> Any:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import torch
 from torch import distributed
@@ -18,7 +18,6 @@ from swarmp2p.ml.merge.tensors import read_weights, write_weights
 from swarmp2p.sandbox.rank_processes import OtherRankFailed
 from swarmp2p.sandbox.script_api import get_script_context
 
-ResultT = TypeVar("ResultT")
 _Layout: TypeAlias = Sequence[tuple[str, list[int], torch.dtype]]
 _log = logging.getLogger(__name__)
 
@@ -144,7 +143,7 @@ class DataParallelReplicaGroup:
 
     # Operations and steps
 
-    def on_all_ranks(self, name: str, function: Callable[..., ResultT]) -> Callable[..., ResultT]:
+    def on_all_ranks[ResultT](self, name: str, function: Callable[..., ResultT]) -> Callable[..., ResultT]:
         """Register this rank's `function` under `name`, and return a function with which rank 0 calls it on all ranks."""
         self._steps[name] = function
         return lambda *arguments: self._run_step(name, *arguments)
@@ -165,7 +164,7 @@ class DataParallelReplicaGroup:
             distributed.all_gather_object(values, value, self._group)
         return values
 
-    def run(self, operation: Callable[[], ResultT], name: str = "training") -> ResultT:
+    def run[ResultT](self, operation: Callable[[], ResultT], name: str = "training") -> ResultT:
         """Execute a swarm operation on rank 0, and return its result or raise its error on all ranks.
 
         Args:

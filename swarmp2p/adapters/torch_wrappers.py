@@ -5,7 +5,7 @@ add a prefix look like any model with one submodule, so they are listed by the n
 """
 
 from collections.abc import Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.nn import Module
 from torch.optim import Optimizer
@@ -13,8 +13,6 @@ from torch.utils.data import DataLoader
 
 from swarmp2p.adapters.torch_names import TORCH_COMPILE_NAME_PREFIX
 from swarmp2p.ml.merge.wrapped_names import OPACUS_NAME_PREFIX
-
-WrappedT = TypeVar("WrappedT")
 
 _OPACUS_WRAPPER = "AbstractGradSampleModule"
 _PREFIX_BY_WRAPPER = {
@@ -51,7 +49,7 @@ def _peel(module: Module) -> Iterator[Module]:
             return
 
 
-def unwrap_optimizer(optimizer: WrappedT) -> WrappedT:
+def unwrap_optimizer[WrappedT](optimizer: WrappedT) -> WrappedT:
     """Return the optimizer that takes the steps. A wrapper presents that one's parameters and state as its own."""
     outer: Any = optimizer
     for inner in _list_attributes(outer, Optimizer):

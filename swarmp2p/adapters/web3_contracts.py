@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import trio
 from eth_account import Account
@@ -50,8 +50,6 @@ from swarmp2p.core.types import NO_DIGEST
 from swarmp2p.dataplane.content import unixfs
 from swarmp2p.peer.hosting.chain_hint import add_home_hint
 from swarmp2p.peer.hosting.home_description import find_manifest, is_manifest_of
-
-ResultT = TypeVar("ResultT")
 
 
 class FailoverProvider(JSONBaseProvider):
@@ -122,7 +120,7 @@ class FailoverProvider(JSONBaseProvider):
             cast(RPCResponse, {"jsonrpc": "2.0", "id": index, "result": item}) for index, item in enumerate(results)
         ]
 
-    def _run(self, call: Callable[[RpcClient], Awaitable[ResultT]]) -> ResultT:
+    def _run[ResultT](self, call: Callable[[RpcClient], Awaitable[ResultT]]) -> ResultT:
         async def call_from_home(rpc: RpcClient) -> ResultT:
             with _use_home(self._home):
                 return await call(rpc)
@@ -150,7 +148,7 @@ class _ThreadedRpcClient:
             self._started.set_result((nursery, trio.lowlevel.current_trio_token()))
             await trio.sleep_forever()
 
-    def run(self, call: Callable[[RpcClient], Awaitable[ResultT]]) -> ResultT:
+    def run[ResultT](self, call: Callable[[RpcClient], Awaitable[ResultT]]) -> ResultT:
         nursery, token = self._started.result()
         future: Future[ResultT] = Future()
 

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, TypeAlias
 
 import click
 import trio
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from swarmp2p.core.chain_view import View
     from swarmp2p.core.contract_events import SwarmContractEvent
 
-ResultT = TypeVar("ResultT")
 ContractReader: TypeAlias = "SwarmContract | RecordedContract"
 
 EXIT_AUDIT_MISMATCH = 3
@@ -78,7 +77,9 @@ class HistorySource:
         self._reason = ""
         """The reason why the record is used instead of the blockchain."""
 
-    def read_history(self, read: Callable[[], Awaitable[ResultT]], *, prefers_chain: bool = False) -> ResultT | None:
+    def read_history[ResultT](
+        self, read: Callable[[], Awaitable[ResultT]], *, prefers_chain: bool = False
+    ) -> ResultT | None:
         """Call `read_chain`, after preparing the comparison of the blockchain with the record."""
         from swarmp2p.control.audit.record import ConfirmedHistory
         from swarmp2p.control.audit.record_file import RecordInvalid, RecordMissing, RecordTooNew
@@ -98,7 +99,9 @@ class HistorySource:
                 error.hint = f"{error.hint} `swarmp2p audit --offline` reads the local record instead.".lstrip()
             raise
 
-    def read_chain(self, read: Callable[[], Awaitable[ResultT]], *, prefers_chain: bool = False) -> ResultT | None:
+    def read_chain[ResultT](
+        self, read: Callable[[], Awaitable[ResultT]], *, prefers_chain: bool = False
+    ) -> ResultT | None:
         """Return the result of `read`, which may be called twice, or None if the command should use the record instead.
 
         With `prefers_chain`, a blockchain in the home is started even if the record is complete.
@@ -136,7 +139,7 @@ class HistorySource:
             return False
         return True
 
-    def use_contract(
+    def use_contract[ResultT](
         self, use: Callable[[ContractReader], Awaitable[ResultT]], *, prefers_chain: bool = False
     ) -> ResultT:
         """Call `use` with the swarm's contract, or else with its recorded state. It must send no transaction."""

@@ -1,14 +1,13 @@
 """Access to a swarm's blockchain from a home whose peer may not be running."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from swarmp2p.cli.options import CommandT
 from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.peer.hosting.chain_hint import add_home_hint
@@ -45,7 +44,7 @@ def use_chain(home: Path, manifest: Path) -> Iterator[None]:
             raise
 
 
-def needs_chain(command: CommandT, /) -> CommandT:
+def needs_chain[CommandT: Callable[..., Any]](command: CommandT, /) -> CommandT:
     """Run a command, which has the parameters `manifest` and `home`, inside `use_chain`."""
 
     @wraps(command)

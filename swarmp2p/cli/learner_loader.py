@@ -6,13 +6,11 @@ import inspect
 import os
 import sys
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.peer.learner import validate_learner, wrap_learner_error
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
-
-ResultT = TypeVar("ResultT")
 
 
 def load_learner(name: str) -> Any:
@@ -80,7 +78,7 @@ def get_learner_sample_count(name: str, learner: Any) -> Any:
     return weight
 
 
-def call_user_code(function: Callable[[], ResultT]) -> ResultT:
+def call_user_code[ResultT](function: Callable[[], ResultT]) -> ResultT:
     """Call a function of the user's code and return its result.
 
     Raises:

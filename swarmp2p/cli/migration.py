@@ -3,14 +3,13 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 if TYPE_CHECKING:
     from swarmp2p.project.migration import MigratedProject
 
-CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 
 _OPTIONS = (
     click.option(
@@ -41,7 +40,7 @@ _OPTIONS = (
 )
 
 
-def migration_options(command: CommandT) -> CommandT:
+def migration_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
     """Add the options for an existing app to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import click
 from click.core import ParameterSource
@@ -28,21 +28,18 @@ from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR, split_endpoints
 from swarmp2p.core.errors import ConfigError, contains_secret
 from swarmp2p.core.types import Address
 
-CommandT = TypeVar("CommandT", bound=Callable[..., Any])
-ParsedValueT = TypeVar("ParsedValueT")
-
 
 class OptionDecorator(Protocol):
     """A decorator that adds a click option or argument to a command."""
 
-    def __call__(self, command: CommandT, /) -> CommandT:
+    def __call__[CommandT: Callable[..., Any]](self, command: CommandT, /) -> CommandT:
         """Return the command with the parameter added."""
 
 
 def combine_options(*decorators: OptionDecorator) -> OptionDecorator:
     """Combine several option decorators into one. The command's help lists the options in the given order."""
 
-    def decorate(command: CommandT, /) -> CommandT:
+    def decorate[CommandT: Callable[..., Any]](command: CommandT, /) -> CommandT:
         for option in reversed(decorators):
             command = option(command)
         return command
@@ -53,7 +50,7 @@ def combine_options(*decorators: OptionDecorator) -> OptionDecorator:
 # Parameter types
 
 
-class ParserBackedClickType(click.ParamType[ParsedValueT]):
+class ParserBackedClickType[ParsedValueT](click.ParamType[ParsedValueT]):
     """A click parameter type that converts its text with a parser function.
 
     A `ValueError` or `ConfigError` from the parser is shown to the user as a usage error.
@@ -250,7 +247,7 @@ def _make_home_option(help_text: str, *, pass_home: bool = True) -> OptionDecora
         help=help_text,
     )
 
-    def decorate(command: CommandT, /) -> CommandT:
+    def decorate[CommandT: Callable[..., Any]](command: CommandT, /) -> CommandT:
         @wraps(command)
         def wrapper(*args: Any, home: Path, **kwargs: Any) -> Any:
             home = _choose_peer_home_dir(home)
@@ -516,7 +513,7 @@ account_options = combine_options(
 """The `--signer` and `--owner` options, from which `resolve_account` selects the account."""
 
 
-def pass_loaded_manifest(command: CommandT, /) -> CommandT:
+def pass_loaded_manifest[CommandT: Callable[..., Any]](command: CommandT, /) -> CommandT:
     """Add the MANIFEST argument to a command, and pass it the parsed `Manifest` (configuration) of a swarm whose
     contract is deployed.
 

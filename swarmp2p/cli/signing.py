@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import click
@@ -33,9 +33,6 @@ if TYPE_CHECKING:
     from swarmp2p.control.chain.idempotency import IdempotentCommandInvocation
     from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.control.terms.signed_document import SignedDocument
-
-SignableDocumentT = TypeVar("SignableDocumentT", bound="SignedDocument[Any]")
-TableT = TypeVar("TableT")
 
 
 def check_optional_home_directory(home: Path) -> Path:
@@ -66,7 +63,7 @@ def print_long_result(as_json: bool, body: Callable[[], Any], lines: Callable[[]
     echo()
 
 
-def print_table(
+def print_table[TableT](
     table: TableT,
     csv_file: Path | None,
     as_json: bool,
@@ -252,7 +249,7 @@ def with_max_gas_price(manifest: "Manifest", max_gas_price: float | None) -> "Ma
     return replace(manifest, settings=replace(manifest.settings, max_gas_price=max_gas_price))
 
 
-async def sign_document(
+async def sign_document[SignableDocumentT: SignedDocument[Any]](
     document: SignableDocumentT, account: "Account", manifest: "Manifest", signature: bytes | None = None
 ) -> SignableDocumentT:
     """Add the account's signature to an invitation or a vote.
@@ -287,7 +284,7 @@ def require_document_of_swarm(document: "SignedDocument[Any]", manifest: "Manife
         )
 
 
-async def sign_document_for_contract(
+async def sign_document_for_contract[SignableDocumentT: SignedDocument[Any]](
     contract: "ContractReader",
     document: SignableDocumentT,
     account: "Account",

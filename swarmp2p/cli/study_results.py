@@ -1,5 +1,6 @@
 """The parts of `swarmp2p report` and `swarmp2p dashboard` that apply to the studies of a consortium site."""
 
+from collections.abc import Callable
 from dataclasses import asdict
 from functools import wraps
 from pathlib import Path
@@ -10,7 +11,7 @@ from click.core import ParameterSource
 
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH
-from swarmp2p.cli.options import CommandT, require_manifest
+from swarmp2p.cli.options import require_manifest
 from swarmp2p.cli.program_kinds import kind_in
 from swarmp2p.cli.signing import print_result
 from swarmp2p.cli.statistics import EXACT_REPORT_DIR, refuse_exact_option
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from swarmp2p.studies.monitoring.site_page import SitePage
 
 
-def compare_runs_if_study(command: CommandT) -> CommandT:
+def compare_runs_if_study[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
     """Make `report` compare a study's runs if it is run in a study's directory, or MANIFEST is a study's name."""
 
     @wraps(command)

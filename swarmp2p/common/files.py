@@ -21,15 +21,13 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from swarmp2p.common.locks import lock_descriptor
 from swarmp2p.core.errors import ConfigError, QuotaExceeded, SwarmError
 from swarmp2p.core.file_detection import detect_file_kind, detect_unexpected_file_type
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.core.untrusted_toml import MAX_TOML_LENGTH, TomlLimitError, parse_untrusted_toml
-
-ValueT = TypeVar("ValueT")
 
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _OVERWRITE_PROTECTED_FILE_KINDS = {"a secret key", "a keystore", "a swarm.toml"}
@@ -56,7 +54,7 @@ def expand_user(path: str | Path) -> Path:
         ) from None
 
 
-def anchor_path(value: ValueT) -> ValueT | Path:
+def anchor_path[ValueT](value: ValueT) -> ValueT | Path:
     """Make a relative path absolute, so that it survives `os.chdir`. Call this where a user passes a path that is kept.
 
     Any other value, including a path that starts with `~`, is returned unchanged for its user to expand or refuse.

@@ -4,19 +4,16 @@ The most likely route is tried first, and the next one starts when it fails or t
 """
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 import trio
 
 from swarmp2p import timeouts
 
-AttemptResultT = TypeVar("AttemptResultT")
-
 CONNECTION_ATTEMPT_DELAY = 0.25
 """The seconds for which an attempt runs before the next one starts in parallel."""
 
 
-async def race_connection_attempts(
+async def race_connection_attempts[AttemptResultT](
     attempts: Iterable[Callable[[], Awaitable[AttemptResultT | None]]],
     discard: Callable[[AttemptResultT], object],
     stagger_delay: float = CONNECTION_ATTEMPT_DELAY,

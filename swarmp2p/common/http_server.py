@@ -2,12 +2,10 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import h11
 import trio
-
-ResultT = TypeVar("ResultT")
 
 _RESPONSE_PREFIX = b"HTTP/1.1 "
 """The bytes with which every response starts."""
@@ -57,7 +55,7 @@ class HttpServerConnection:
                 return None
         return bytes(data)
 
-    async def run_while_connected(
+    async def run_while_connected[ResultT](
         self, work: Callable[[], Awaitable[ResultT]], *, grace: float = 0, allow_half_close: bool = False
     ) -> ResultT:
         """Run `work` for a complete request, and cancel it if the client disconnects.

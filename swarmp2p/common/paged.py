@@ -14,9 +14,7 @@ import threading
 import weakref
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, MutableMapping, Sequence
-from typing import TypeVar, overload
-
-ItemT = TypeVar("ItemT")
+from typing import overload
 
 ITEMS_PER_PAGE = 128
 PAGES_IN_MEMORY = 8
@@ -24,7 +22,7 @@ PAGES_IN_MEMORY = 8
 _log = logging.getLogger(__name__)
 
 
-class PagedDict(MutableMapping[int, ItemT]):
+class PagedDict[ItemT](MutableMapping[int, ItemT]):
     """A dictionary with integer keys, which iterates in ascending order. Any thread may use it.
 
     Args:
@@ -113,7 +111,7 @@ class PagedDict(MutableMapping[int, ItemT]):
         return database
 
 
-class PagedList(Sequence[ItemT]):
+class PagedList[ItemT](Sequence[ItemT]):
     """A list that grows at its end, and equals any sequence with the same items. `is_frozen` is as in `PagedDict`."""
 
     def __init__(self, items: Iterable[ItemT] = (), *, is_frozen: bool = False) -> None:

@@ -4,13 +4,10 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
 from swarmp2p import timeouts
-
-ResultT = TypeVar("ResultT")
 
 MAX_TIMEOUT_FACTOR = 6
 """The most by which a server can lengthen its timeout by being slow."""
@@ -46,7 +43,7 @@ class Backoff:
         self._delay = self._initial
 
 
-async def retry(
+async def retry[ResultT](
     step: Callable[[], Awaitable[ResultT]],
     on: type[Exception],
     backoff: Backoff,

@@ -7,13 +7,11 @@ The contract only counts votes. A member decides its vote with a `VotingRule`, f
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.round_rules import is_majority
 from swarmp2p.core.types import Bitmap
-
-MemberT = TypeVar("MemberT")
 
 MAX_GAIN = 1e200
 """The largest difference of two scores that counts, so that no weighted sum overflows."""
@@ -128,7 +126,9 @@ class VotingRule:
         """Return whether no other member's comparison can change this member's vote."""
         return self.only_votes and self.is_strict and bool(own.gain)
 
-    def vote(self, me: MemberT, comparisons: Mapping[MemberT, ScoreComparison], *, has_blocked: bool = False) -> bool:
+    def vote[MemberT](
+        self, me: MemberT, comparisons: Mapping[MemberT, ScoreComparison], *, has_blocked: bool = False
+    ) -> bool:
         """Return whether the member `me` votes that a merged model is better than the swarm's best one.
 
         Args:
@@ -150,7 +150,7 @@ def _order_of_magnitude(loss: float) -> float:
     return 10.0 ** math.floor(math.log10(loss)) if loss >= MIN_DISCLOSED_LOSS else 0.0
 
 
-def find_outlier(comparisons: Mapping[MemberT, ScoreComparison]) -> MemberT | None:
+def find_outlier[MemberT](comparisons: Mapping[MemberT, ScoreComparison]) -> MemberT | None:
     """Return the member whose loss is so much larger than all others that its gain does not count, if there is one.
 
     A loss has no bound, so one faulty sensor reading among a member's validation rows would otherwise choose the model.

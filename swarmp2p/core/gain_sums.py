@@ -17,11 +17,8 @@ learns "better, worse, worse" and the sum 11, and votes for the model.
 
 from collections.abc import Iterable, Mapping
 from fractions import Fraction
-from typing import TypeVar
 
 from swarmp2p.core.best_model import MAX_GAIN, ScoreComparison, find_outlier
-
-MemberT = TypeVar("MemberT")
 
 SUMMAND_SIZE = 128
 """The bytes of a masked gain. An honest sum needs at most 106 of them, so masks that do not cancel are noticed."""
@@ -43,7 +40,7 @@ def min_summands(sites: int, colluders: int) -> int:
     return max(2, min(sites, min_secure_sum_participants(colluders)))
 
 
-def select_summands(comparisons: Mapping[MemberT, ScoreComparison], minimum: int) -> frozenset[MemberT]:
+def select_summands[MemberT](comparisons: Mapping[MemberT, ScoreComparison], minimum: int) -> frozenset[MemberT]:
     """Return the members whose gains are added up, given their disclosed comparisons, or none if the signs decide.
 
     A sum without a member that withholds its gain would overrule that member, so there is none then.

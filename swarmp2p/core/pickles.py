@@ -1,12 +1,10 @@
 """Support for stored pickles of records that have since gained or lost fields."""
 
 from dataclasses import fields
-from typing import Any, TypeVar
-
-_RecordT = TypeVar("_RecordT")
+from typing import Any
 
 
-def accepts_older_pickles(cls: type[_RecordT]) -> type[_RecordT]:
+def accepts_older_pickles[RecordT](cls: type[RecordT]) -> type[RecordT]:
     """Let a record be unpickled from a release that lacked its last fields.
 
     This is applied after `dataclass`, which replaces a class's own `__setstate__` in early releases of Python 3.11.

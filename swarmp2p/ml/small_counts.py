@@ -6,20 +6,19 @@ below some value. This module calls that pair of counts a *cut*. The difference 
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from swarmp2p.ml.calibration import CalibrationTotals
 from swarmp2p.ml.detailed_results import RiskDistribution, ScoreMoments, ThresholdCounts
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE, ClassifierTestResults
 
-PartT = TypeVar("PartT")
 Cut: TypeAlias = tuple[int, int]
 """The numbers of positive and negative cases whose predicted risk is below some value."""
 
 MOST_PROBABLE_CLASS_THRESHOLD = 0.5
 
 
-def select_publishable_parts(
+def select_publishable_parts[PartT](
     parts: Sequence[PartT], is_publishable: Callable[[Sequence[PartT]], bool], size: Callable[[PartT], int]
 ) -> list[PartT]:
     """Return the parts of a published total that may be published too (complementary suppression).

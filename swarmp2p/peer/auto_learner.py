@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, TypeVar
+from typing import Any
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
@@ -13,8 +13,6 @@ from swarmp2p.ml.merge.training_methods import TrainingMethod, require_general_m
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.learner import Learner, PartialTrainingResult, validate_learner
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
-
-ResultT = TypeVar("ResultT")
 
 
 class GeneralMethods:
@@ -110,7 +108,7 @@ class AutoModel(GeneralMethods):
             return self._describe(self.__wrapped__.view_weights())
         return self.get_weights()
 
-    def read_weights_in_place(self, read: Callable[[Any], ResultT]) -> ResultT:
+    def read_weights_in_place[ResultT](self, read: Callable[[Any], ResultT]) -> ResultT:
         """Return the result of `read` for the weights, without copying them if the wrapped object allows that."""
         return LearnerCapabilities(self.__wrapped__).read_weights(lambda weights: read(self._describe(weights)))
 

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from concurrent.futures import Future, wait
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any, ClassVar, Literal, NotRequired, Self, TypedDict, TypeVar, Unpack
+from typing import Any, ClassVar, Literal, NotRequired, Self, TypedDict, Unpack
 
 from multiformats import CID
 
@@ -34,7 +34,6 @@ from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments, anchor_t
 from swarmp2p.peer.runtime.peer_thread import CallAbandonedError, PeerThread, future_result
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
-ResultT = TypeVar("ResultT")
 _log = logging.getLogger(__name__)
 _SWARM_STOPPED_WARNING = (
     "The swarm has already stopped after %s completed rounds. Loading its weights into the local model without training"
@@ -346,7 +345,9 @@ class BlockingSwarmPeer:
             if peer is self:
                 _started_peers.pop(key, None)
 
-    def _run_in_trio(self, function: Callable[[], Awaitable[ResultT]], *, cancellable: bool = False) -> ResultT:
+    def _run_in_trio[ResultT](
+        self, function: Callable[[], Awaitable[ResultT]], *, cancellable: bool = False
+    ) -> ResultT:
         """Run an async function in the trio thread, and block until it returns. See `_wait_for_future`."""
         _ = self._peer  # This raises an error if the peer is not open yet.
         future, cancel = self._thread.submit(function)
@@ -393,7 +394,7 @@ class BlockingSwarmPeer:
         """
         return self._iterate_blocking(self._peer.watch_best(anchor_path(path)))
 
-    def _iterate_blocking(self, iterator: AsyncIterator[ResultT]) -> Iterator[ResultT]:
+    def _iterate_blocking[ResultT](self, iterator: AsyncIterator[ResultT]) -> Iterator[ResultT]:
         while True:
             try:
                 yield self._run_in_trio(iterator.__anext__, cancellable=True)
@@ -561,7 +562,7 @@ class BlockingSwarmPeer:
         """
         return self._run_in_trio(lambda: self._peer.fetch(wanted, multiaddr, path))
 
-    def _query_peer(self, query: Callable[[SwarmPeer], ResultT]) -> ResultT:
+    def _query_peer[ResultT](self, query: Callable[[SwarmPeer], ResultT]) -> ResultT:
         """Call `query` on the peer in the trio thread, which owns the peer's state, and return the result."""
         peer = self._peer
 
@@ -592,7 +593,7 @@ class BlockingSwarmPeer:
         return self._run_in_trio(lambda: peer.export(path, which))
 
 
-def _wait_for_future(future: Future[ResultT], timeout: float | None = None, *, cancellable: bool) -> ResultT:
+def _wait_for_future[ResultT](future: Future[ResultT], timeout: float | None = None, *, cancellable: bool) -> ResultT:
     """Block until `future` completes, and return its result.
 
     A signal that arrives just as a thread starts waiting is noticed only when the thread wakes up. The thread therefore

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -51,9 +51,6 @@ if TYPE_CHECKING:  # These modules import libp2p, which simulations do not need.
 
 _log = logging.getLogger(__name__)
 
-
-ResultT = TypeVar("ResultT")
-CallParams = ParamSpec("CallParams")
 
 CHAIN_STATE_SYNC_TIMEOUT = 5.0
 """Seconds to wait for the chain view to reflect a transaction that already has a receipt."""
@@ -234,7 +231,7 @@ class Context:
         """Return the seconds on the peer's monotonic clock, by which `decide_peer_actions` measures time."""
         return self.clock.monotonic()
 
-    async def run_in_thread(self, work: Callable[[], ResultT]) -> ResultT:
+    async def run_in_thread[ResultT](self, work: Callable[[], ResultT]) -> ResultT:
         """Run a short blocking operation on stored model files in a worker thread, with only a few such threads at a
         time.
         """
@@ -256,7 +253,7 @@ class Context:
         """
         await self._view_changed.wait()
 
-    def record_outcome(
+    def record_outcome[**CallParams](
         self, outcome: Callable[CallParams, None], *args: CallParams.args, **kwargs: CallParams.kwargs
     ) -> None:
         """Record the result of a finished action in the peer's local state by calling `outcome`, a function of

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 from weakref import WeakValueDictionary
 
 import trio
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-LearnerResultT = TypeVar("LearnerResultT")
 
 _PEER_MODULE_PREFIXES = (
     "swarmp2p.peer.", "swarmp2p.ml.", "swarmp2p.dataplane.", "swarmp2p.common.", "trio.", "outcome.", "numpy.",
@@ -395,7 +394,7 @@ class LearnerThread:
         batches, started_at = training
         return done + (min(batches, int((self._clock() - started_at) / batch_seconds)) if batch_seconds else 0)
 
-    async def call(self, method: Callable[[Learner], LearnerResultT]) -> LearnerResultT:
+    async def call[LearnerResultT](self, method: Callable[[Learner], LearnerResultT]) -> LearnerResultT:
         """Run `method(learner)` in the worker thread and return its result.
 
         Raises:

@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, TypeVar, Unpack, cast
+from typing import Any, Literal, Unpack, cast
 
 import trio
 from multiformats import CID
@@ -53,8 +53,6 @@ from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments, anchor_t
 from swarmp2p.peer.runtime.round_stream import CompletedRoundIterator, CompletedRoundStream
 from swarmp2p.peer.state.hooks import PeerHooks
 from swarmp2p.peer.votes.signing import ProposalSigner
-
-ItemT = TypeVar("ItemT")
 
 
 class SwarmPeer:
@@ -963,7 +961,7 @@ class SwarmPeer:
         export = partial(self._models.export, validate_model_output_path(path))
         return self._adapt_iterator(ModelIterator(self._models, kind, export))
 
-    def _adapt_iterator(self, models: AsyncIterator[ItemT]) -> AsyncIterator[ItemT]:
+    def _adapt_iterator[ItemT](self, models: AsyncIterator[ItemT]) -> AsyncIterator[ItemT]:
         """Make an iterator that waits in trio usable from the caller's event loop."""
         bridge = bridge_for_caller(self)
         return models if bridge is None else BridgedIterator(bridge, models)

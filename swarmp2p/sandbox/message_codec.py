@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import is_dataclass
 from enum import IntEnum
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin
 
 from multiformats import CID
 
@@ -21,8 +21,6 @@ from swarmp2p.sandbox.messages import (
     ReportFailure,
     ScriptRequest,
 )
-
-_MessageT = TypeVar("_MessageT")
 
 _JSON_TYPES: Mapping[type, tuple[type, ...]] = {bool: (bool,), int: (int,), float: (float, int), str: (str,)}
 _CLASS_BY_COMMAND = {command: kind for kind, command in NODE_COMMANDS.items()}
@@ -56,7 +54,7 @@ def _encode_value(value: object) -> Any:
     return str(value) if isinstance(value, CID) else value
 
 
-def decode_message(kind: type[_MessageT], values: JsonIpcMessage) -> _MessageT:
+def decode_message[MessageT](kind: type[MessageT], values: JsonIpcMessage) -> MessageT:
     """Build a named tuple, dataclass or typed dict from an untrusted JSON object, ignoring unknown keys.
 
     Raises:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from swarmp2p.common.files import fsync_file, link_or_copy, replace_nonatomic
 from swarmp2p.control.terms.manifest import Manifest
@@ -63,9 +63,6 @@ from swarmp2p.sandbox.weights_transfer import (
     receive_tensors,
     require_same_tensors,
 )
-
-ResultT = TypeVar("ResultT")
-_ReplyT = TypeVar("_ReplyT", bound=messages.ScriptReply)
 
 _log = logging.getLogger(__name__)
 
@@ -222,7 +219,7 @@ class TrainingScriptProxyLearner:
             raise ValueError(error.args[0]) from None
         return decode_per_case_results(answer, arrays, metrics)
 
-    def predict(self, rows: Path, read: Callable[[list[str] | None, Path], ResultT]) -> ResultT | None:
+    def predict[ResultT](self, rows: Path, read: Callable[[list[str] | None, Path], ResultT]) -> ResultT | None:
         """Ask the script to apply its current model to new rows.
 
         Args:
@@ -429,7 +426,7 @@ class TrainingScriptProxyLearner:
 
     # Requests to the script
 
-    def _call_with_restarts(self, operation: Callable[[TrainingScriptIpcChannel], ResultT]) -> ResultT:
+    def _call_with_restarts[ResultT](self, operation: Callable[[TrainingScriptIpcChannel], ResultT]) -> ResultT:
         """Run `operation` against the script, starting the script if needed and restarting it after a crash or
         after the end of its cluster job.
         """
@@ -617,15 +614,17 @@ class TrainingScriptProxyLearner:
         rounds = [self._unsent_rounds.popleft() for _ in range(len(self._unsent_rounds))]
         return encode_message(request) | encode_message(messages.RequestHeader(self.get_progress(), rounds))
 
-    def _send_request(
-        self, channel: TrainingScriptIpcChannel, request: messages.NodeRequest, reply_type: type[_ReplyT]
-    ) -> _ReplyT:
+    def _send_request[ReplyT: messages.ScriptReply](
+        self, channel: TrainingScriptIpcChannel, request: messages.NodeRequest, reply_type: type[ReplyT]
+    ) -> ReplyT:
         with self._translate_channel_errors(channel, messages.NODE_COMMANDS[type(request)]):
             channel.before_request()
             channel.connection.send(self._build_request(request), self._timeout)
             return self._receive_reply(channel, reply_type)
 
-    def _receive_reply(self, channel: TrainingScriptIpcChannel, reply_type: type[_ReplyT]) -> _ReplyT:
+    def _receive_reply[ReplyT: messages.ScriptReply](
+        self, channel: TrainingScriptIpcChannel, reply_type: type[ReplyT]
+    ) -> ReplyT:
         values = channel.connection.receive(self._timeout)
         self.finished, self.has_ended_loop, self._row_report = decode_message(messages.ReplyHeader, values)
         return decode_message(reply_type, values)

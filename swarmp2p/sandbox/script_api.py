@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, cached_property
 from pathlib import Path
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 from multiformats import CID
 
@@ -75,8 +75,6 @@ from swarmp2p.sandbox.prediction import PredictFunction, handle_prediction_reque
 from swarmp2p.sandbox.training_state import TRAINING_STATE_DIR, TrainingStateKeeper, require_restorable
 from swarmp2p.sandbox.weights_transfer import send_weights
 
-_ReplyT = TypeVar("_ReplyT", bound=messages.NodeReply)
-
 
 class ScriptToPeerConnection:
     """The training script's ends of the sockets and directories that connect it to its peer."""
@@ -88,7 +86,7 @@ class ScriptToPeerConnection:
         self.input_dir, self.output_dir = input_dir, output_dir
         self._lock = threading.Lock()
 
-    def request(self, request: messages.ScriptRequest, reply_type: type[_ReplyT]) -> _ReplyT:
+    def request[ReplyT: messages.NodeReply](self, request: messages.ScriptRequest, reply_type: type[ReplyT]) -> ReplyT:
         """Send a request to the peer and return its answer. This is thread-safe.
 
         Raises:
@@ -259,7 +257,7 @@ class PrivacyLedgerProxy(ledger.Ledger):
         self.entries = []
         self._data = data
 
-    def _request(self, request: messages.LedgerRequest, reply_type: type[_ReplyT]) -> _ReplyT:
+    def _request[ReplyT: messages.NodeReply](self, request: messages.LedgerRequest, reply_type: type[ReplyT]) -> ReplyT:
         return _require_script_context().connection.request(request, reply_type)
 
     @contextmanager

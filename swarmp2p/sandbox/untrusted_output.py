@@ -5,12 +5,9 @@ import sys
 import unicodedata
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 
 from swarmp2p.core.errors import InvalidUpdate, SchemaMismatch
 from swarmp2p.ml.metrics import list_classification_metric_names
-
-MetricValueT = TypeVar("MetricValueT")
 
 SCRIPT_OUTPUT_PREFIX = "[script] "
 UNTRUSTED_OUTPUT_HINT = (
@@ -62,7 +59,9 @@ def append_script_error_report(problem: str, report: str) -> str:
     return "".join(f"{line}\n" for line in (problem, *prefixed_script_output_lines(report))) if report else problem
 
 
-def prefix_script_metric_names(metrics: Mapping[str, MetricValueT], main_metric: str) -> dict[str, MetricValueT]:
+def prefix_script_metric_names[MetricValueT](
+    metrics: Mapping[str, MetricValueT], main_metric: str
+) -> dict[str, MetricValueT]:
     """Return `metrics` for display, with `SCRIPT_OUTPUT_PREFIX` before every name that the script chose.
 
     The swarm's `main_metric`, `loss` and the standard classification metrics stay unmarked.

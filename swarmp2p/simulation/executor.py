@@ -10,7 +10,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import fields
 from functools import partial
 from multiprocessing import get_context
-from typing import TypeVar
 
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.core.errors import ConfigError
@@ -18,8 +17,6 @@ from swarmp2p.simulation.gpus import select_gpus
 from swarmp2p.simulation.members import MemberFactory, ModelEvaluator
 from swarmp2p.simulation.parent_process import follow_parent
 from swarmp2p.simulation.simulated_swarm import SimulatedSwarm
-
-MemberResultT = TypeVar("MemberResultT")
 
 _log = logging.getLogger(__name__)
 
@@ -38,7 +35,9 @@ class SimulatedMemberExecutor:
         self.swarm = swarm
         self._pools = pools
 
-    def map_members(self, work: Callable[[SimulatedSwarm, int], MemberResultT]) -> Iterator[MemberResultT]:
+    def map_members[MemberResultT](
+        self, work: Callable[[SimulatedSwarm, int], MemberResultT]
+    ) -> Iterator[MemberResultT]:
         """Call `work(swarm, index)` for each member, and return an iterator over the results in member order.
 
         `work` must be a module-level function, or a `partial` of one.
@@ -124,7 +123,7 @@ def _can_run_torch_backward() -> bool:
     return True
 
 
-def _run_in_worker(work: Callable[[SimulatedSwarm, int], MemberResultT], index: int) -> MemberResultT:
+def _run_in_worker[MemberResultT](work: Callable[[SimulatedSwarm, int], MemberResultT], index: int) -> MemberResultT:
     return work(_worker_process_swarm, index)
 
 

@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 
 import trio
 
@@ -24,9 +23,6 @@ _log = logging.getLogger(__name__)
 
 TASK_RETRY_DELAY, MAX_TASK_RETRY_DELAY = 5.0, 300.0
 """Seconds before a failed task is repeated."""
-
-BodyT = TypeVar("BodyT", bound=Body)
-ResultT = TypeVar("ResultT")
 
 
 class ServiceContext:
@@ -84,14 +80,14 @@ class ServiceContext:
         self.changed.set()
         self.changed = trio.Event()
 
-    async def wait_for(self, condition: Callable[[], ResultT | None]) -> ResultT:
+    async def wait_for[ResultT](self, condition: Callable[[], ResultT | None]) -> ResultT:
         """Wait until `condition` returns a true value after some change, and return that value."""
         await trio.lowlevel.checkpoint()
         while not (result := condition()):
             await self.changed.wait()
         return result
 
-    def publish(self, body: BodyT) -> Document[BodyT]:
+    def publish[BodyT: Body](self, body: BodyT) -> Document[BodyT]:
         """Sign and store a document, which is then sent to the sites that may read it."""
         revision, document = self.store.revision, self.store.publish(body)
         if self.store.revision != revision:

@@ -6,7 +6,7 @@ A document is two lines: canonical JSON, and its author's signature. Its ID is t
 import hashlib
 import re
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Generic, Literal, Self, TypeAlias, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, Self, TypeAlias
 
 from pydantic import (
     BaseModel,
@@ -468,8 +468,6 @@ BODY_TYPES: dict[str, type[Body]] = {
 }  # fmt: skip
 """The body types by kind. A document only refers to documents of kinds that come earlier."""
 
-BodyT = TypeVar("BodyT", bound=Body, covariant=True)
-
 
 class _Envelope(StrictModel):
     version: int
@@ -480,7 +478,7 @@ class _Envelope(StrictModel):
 
 
 @dataclass(frozen=True, slots=True)
-class Document(Generic[BodyT]):
+class Document[BodyT: Body]:
     """A document whose signature has been verified. `time` is its author's Unix time of signing."""
 
     id: str

@@ -7,7 +7,7 @@ import logging
 import os
 import time
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.control.validator.program import Genesis
@@ -51,8 +51,6 @@ MAX_ROSTER_PROPOSALS_PER_SITE = 20
 MAX_ROSTER_CHANGES_PER_SITE = 256
 _MTIME_RESOLUTION_NS = 3 * 10**9
 """The age below which a directory's modification time may not reflect the latest change."""
-
-BodyT = TypeVar("BodyT", bound=Body)
 
 
 class DocumentStore:
@@ -100,15 +98,15 @@ class DocumentStore:
         """Return the sites that have voted for a roster."""
         return {document.author for document in self.find(Roster) if document.body == roster}
 
-    def find(self, body_type: type[BodyT], subject: str = "") -> list[Document[BodyT]]:
+    def find[BodyT: Body](self, body_type: type[BodyT], subject: str = "") -> list[Document[BodyT]]:
         """Return the documents of one kind about `subject`."""
         return [*self._index.get((body_type, subject), ())]
 
-    def by_author(self, body_type: type[BodyT], subject: str = "") -> dict[SiteId, BodyT]:
+    def by_author[BodyT: Body](self, body_type: type[BodyT], subject: str = "") -> dict[SiteId, BodyT]:
         """Return what each site has signed about `subject`, for kinds of which a site signs only one."""
         return {document.author: document.body for document in self.find(body_type, subject)}
 
-    def get(self, body_type: type[BodyT], document_id: str) -> Document[BodyT] | None:
+    def get[BodyT: Body](self, body_type: type[BodyT], document_id: str) -> Document[BodyT] | None:
         """Return the document with this ID, or None if there is none of this kind."""
         document: Document[Any] | None = self.documents.get(document_id)
         return document if document is not None and isinstance(document.body, body_type) else None
@@ -180,7 +178,7 @@ class DocumentStore:
                 ignore(document.id, error)
         return bool(documents) or len(self.documents) != count
 
-    def publish(self, body: BodyT) -> Document[BodyT]:
+    def publish[BodyT: Body](self, body: BodyT) -> Document[BodyT]:
         """Sign and store a document. If this site has already signed a final one for the same purpose, return that.
 
         Raises:
@@ -223,7 +221,7 @@ class DocumentStore:
             self._insert(document)
         return document
 
-    def _occupant(self, body: BodyT, author: SiteId) -> Document[BodyT] | None:
+    def _occupant[BodyT: Body](self, body: BodyT, author: SiteId) -> Document[BodyT] | None:
         siblings = self.find(type(body), body.subject)
         return next((item for item in siblings if item.author == author and item.body.variant == body.variant), None)
 

@@ -1,7 +1,6 @@
 """An in-memory control layer for single-process tests, which runs the contract model instantly in place of a chain."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import trio
 
@@ -30,7 +29,6 @@ from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Digest, ValidationRe
 
 MEMORY_CHAIN_ID = 1337
 MEMORY_CONTRACT_ADDRESS: Address = b"\xc0" * 20
-ValueT = TypeVar("ValueT")
 
 EMPTY_ROUND_RESULT = RoundResult(NO_DIGEST, 0, 0, 0, 0, NO_DIGEST, 0)
 """The result that the contract returns for a round without a merge."""
@@ -237,7 +235,7 @@ class InMemorySwarmContractClient:
         await trio.lowlevel.checkpoint()
 
 
-async def _return_after_trio_checkpoint(value: ValueT) -> ValueT:
+async def _return_after_trio_checkpoint[ValueT](value: ValueT) -> ValueT:
     """Return `value` after letting other tasks run, as a read from a real chain would."""
     await trio.lowlevel.checkpoint()
     return value

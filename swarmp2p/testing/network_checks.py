@@ -3,7 +3,6 @@
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -22,8 +21,6 @@ from swarmp2p.testing.round_checks import (
     step_arguments,
 )
 from swarmp2p.testing.virtual_time import real_time
-
-ExceptionT = TypeVar("ExceptionT", bound=Exception)
 
 TEST_GOSSIP_TOPIC = "/swarmp2p/1/1/0x00/check"
 CHECK_TIMEOUT = 30.0
@@ -208,7 +205,9 @@ async def _check_restart(make: OpenHost) -> None:
             await a.wait_disconnected(b.address)
 
 
-async def _expect_error(error: type[ExceptionT], call: Callable[..., object], *args: object) -> ExceptionT:
+async def _expect_error[ExceptionT: Exception](
+    error: type[ExceptionT], call: Callable[..., object], *args: object
+) -> ExceptionT:
     """Call a sync or async function, assert that it raises `error`, and return the exception."""
     try:
         result = call(*args)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 import trio
@@ -15,8 +15,6 @@ from swarmp2p.peer.options import PeerOptions
 from swarmp2p.peer.swarm_peer import SwarmPeer
 from swarmp2p.testing.running import describe_peers
 from swarmp2p.testing.virtual_time import real_time, time_limit
-
-LearnerT = TypeVar("LearnerT", bound=Learner)
 
 ROUNDS = 2
 DEFAULT_TIMEOUT = 120.0
@@ -72,7 +70,7 @@ async def check_weighted_mean_rounds(open_peer: OpenPeer, names: tuple[str, ...]
         )
 
 
-async def check_rounds(
+async def check_rounds[LearnerT: Learner](
     open_peer: OpenPeer, names: tuple[str, ...], make_learner: Callable[[int], LearnerT], timeout: float
 ) -> list[LearnerT]:
     """Check that the members of a swarm with `ROUNDS` rounds merge one, restart with new learners, and finish.

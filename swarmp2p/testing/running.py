@@ -3,7 +3,6 @@
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import TypeVar
 
 import trio
 import trio.testing
@@ -11,10 +10,8 @@ import trio.testing
 from swarmp2p.peer.events import Event
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
-ResultT = TypeVar("ResultT")
 
-
-def run_blocking(function: Callable[[], Awaitable[ResultT]]) -> ResultT:
+def run_blocking[ResultT](function: Callable[[], Awaitable[ResultT]]) -> ResultT:
     """Run an async function in a trio event loop of its own, even if the caller is itself a trio task.
 
     The loop has a jumping mock clock, so an in-memory swarm in it runs on virtual time.

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from swarmp2p.common.identity import keccak256
 from swarmp2p.core.actions import Action, Sign
@@ -31,9 +31,6 @@ CONFIG = Config(
     collect_timeout=600, grace=60, merge_timeout=600, max_missed=3, max_rounds=100, patience=0, abandon_after=86_400,
     k_invite=1, treasury=bytes(20), founders=(),
 )  # fmt: skip
-
-A = TypeVar("A")
-B = TypeVar("B", Attestation, Claim, Objection)
 
 
 def address(index: int) -> Address:
@@ -122,7 +119,7 @@ def wanted(
     return list(actions)
 
 
-def of(kind: type[A], actions: Iterable[Action]) -> list[A]:
+def of[A](kind: type[A], actions: Iterable[Action]) -> list[A]:
     return [action for action in actions if isinstance(action, kind)]
 
 
@@ -166,6 +163,6 @@ def compute(current: RoundMergeState, slice_: int, digest: Digest | None = None,
     current.slices_held.add((excluded, slice_, found))
 
 
-def bodies(actions: Iterable[Action], kind: type[B]) -> list[B]:
+def bodies[B: (Attestation, Claim, Objection)](actions: Iterable[Action], kind: type[B]) -> list[B]:
     """The messages of one type that the actions ask to sign."""
     return [action.body for action in of(Sign, actions) if isinstance(action.body, kind)]

@@ -23,7 +23,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -56,8 +56,6 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors, unwrapped
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import ConfigError, MessageRefused, NoAnswer, NotAMember, SwarmError
 from swarmp2p.core.types import Address
-
-ResultT = TypeVar("ResultT")
 
 MODEL_INFO_REPLY_TIMEOUT = 10.0
 """Seconds that members have to describe their model."""
@@ -196,7 +194,7 @@ async def _run_query(key: Key, endpoints: MemberEndpoints, f: int, records: Any,
     return decode_predictions(numbers, model_info, list(shares_by_member))
 
 
-async def _run_on_all_channels(
+async def _run_on_all_channels[ResultT](
     channels: Sequence[AuthenticatedChannel], action: Callable[[AuthenticatedChannel], Awaitable[ResultT]]
 ) -> list[ResultT]:
     """Run an action on all channels concurrently. Raise `NoAnswer` with the name of the first member that fails."""

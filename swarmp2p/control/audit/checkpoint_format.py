@@ -1,14 +1,12 @@
 """A checkpoint as JSON. Bytes are hexadecimal, and every value is checked for its type, because files are not trusted."""
 
 from dataclasses import asdict
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.core.chain_view import Member, RoundResult, View
 from swarmp2p.core.checkpoint import Checkpoint
 from swarmp2p.core.merge_tally import MemberTally, MergeTally
-
-DataT = TypeVar("DataT")
 
 
 def encode_checkpoint(checkpoint: Checkpoint) -> dict[str, Any]:
@@ -48,7 +46,7 @@ def _encode(data: Any) -> dict[str, Any]:
     return {name: to_hex(value) if isinstance(value, bytes) else value for name, value in asdict(data).items()}
 
 
-def _decode(kind: type[DataT], fields: Any, **collections: Any) -> DataT:
+def _decode[DataT](kind: type[DataT], fields: Any, **collections: Any) -> DataT:
     types = get_type_hints(kind)
     scalars = {
         name: from_hex(value) if types[name] is bytes else types[name](value)

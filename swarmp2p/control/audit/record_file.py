@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO, Generic, TypeVar
+from typing import Any, BinaryIO
 
 from swarmp2p.control.audit.checkpoint_format import decode_checkpoint, encode_checkpoint
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
@@ -28,8 +28,6 @@ MAX_LINE_BYTES = 32 * 1024 * 1024
 REPLACE_RECORD_HINT = "Replace it with another member's copy, or delete it and run `swarmp2p observe` to rebuild it."
 MALFORMED_DATA_ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 """The errors that JSON data of an unexpected shape causes."""
-
-EntryT = TypeVar("EntryT")
 
 
 class RecordMissing(SwarmError):
@@ -75,7 +73,7 @@ class RecordEntry:
 
 
 @dataclass(frozen=True, slots=True)
-class RecordFile(Generic[EntryT]):
+class RecordFile[EntryT]:
     """The parsed but unverified content of a record."""
 
     salt: Digest
@@ -199,7 +197,7 @@ def _require_order(entry: RecordEntry, last_block: int) -> None:
         raise ValueError("Only the first entry may have a checkpoint.")
 
 
-def scan_record_file(
+def scan_record_file[EntryT](
     path: Path, manifest: Manifest, convert: Callable[[RecordEntry], EntryT], tail_bytes: int | None = None
 ) -> RecordFile[EntryT]:
     """Parse a record, and keep what `convert` returns for each entry. The errors are those of `read_salt`.
@@ -229,9 +227,7 @@ def scan_record_file(
     return RecordFile(salt, entries, size, is_whole)
 
 
-def iter_record_lines(
-    path: Path, manifest: Manifest, offset: int = 0
-) -> Generator[tuple[int, RecordEntry | None], None, None]:
+def iter_record_lines(path: Path, manifest: Manifest, offset: int = 0) -> Generator[tuple[int, RecordEntry | None]]:
     """Yield the byte offset and the entry of each line from `offset` on, or None for a line that withdraws entries."""
     with _open_record(path, manifest) as (file, _):
         offset = file.seek(max(offset, file.tell()))

@@ -9,7 +9,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.http_proxies import proxy_failure_hint
-from swarmp2p.common.retries import INITIAL_PAUSE, MAX_PAUSE, Backoff, ResultT, retry
+from swarmp2p.common.retries import INITIAL_PAUSE, MAX_PAUSE, Backoff, retry
 from swarmp2p.common.urls import redact_secrets, redact_url
 from swarmp2p.control.chain.endpoint import (
     TLS_CLIENT_AUTH_REQUIRED_MESSAGE,
@@ -63,7 +63,7 @@ class ChainOverloaded(ChainUnreachable):
     """A node accepts connections, but is too busy to answer."""
 
 
-async def retry_while_overloaded(step: Callable[[], Awaitable[ResultT]]) -> ResultT:
+async def retry_while_overloaded[ResultT](step: Callable[[], Awaitable[ResultT]]) -> ResultT:
     """Run an idempotent `step` until the chain has time for it. A refused connection fails at once."""
     return await retry(step, ChainOverloaded, Backoff(INITIAL_PAUSE, MAX_PAUSE), _log, MAX_OVERLOAD_SECONDS)
 

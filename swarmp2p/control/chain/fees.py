@@ -7,7 +7,6 @@ is free.
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 import trio
 
@@ -35,7 +34,6 @@ GAS_PRICE_POLL_INTERVAL = 15.0
 _HIGH_GAS_PRICE_WARNING_INTERVAL = 600.0
 
 _log = logging.getLogger(__name__)
-OperationResultT = TypeVar("OperationResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +169,9 @@ def gwei_to_wei(gwei: float) -> int:
     return round(gwei * GWEI)
 
 
-async def retry_until_gas_affordable(operation: Callable[[], Awaitable[OperationResultT]]) -> OperationResultT:
+async def retry_until_gas_affordable[OperationResultT](
+    operation: Callable[[], Awaitable[OperationResultT]],
+) -> OperationResultT:
     """Run an operation that may send transactions, warning and retrying while the gas price exceeds the limit."""
     next_warning_at = 0.0
     while True:

@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from dataclasses import replace
 from enum import Enum
 from functools import cached_property
-from typing import TypeVar
 
 from swarmp2p.control.terms.handover_format import decode_handover
 from swarmp2p.control.terms.roster_facts import (
@@ -38,8 +37,6 @@ from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.handover import EarlierModel, EarlierTraining
 from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.types import NO_DIGEST, Address, Digest, Phase, Status, StopReason
-
-FactT = TypeVar("FactT", bound=Fact)
 
 
 class Standing(Enum):
@@ -81,7 +78,7 @@ class Roster:
     def digest(self) -> str:
         return hashlib.sha256("".join(self.entries).encode()).hexdigest()
 
-    def facts(self, kind: type[FactT]) -> list[FactT]:
+    def facts[FactT: Fact](self, kind: type[FactT]) -> list[FactT]:
         return [entry.fact for entry in self.entries.values() if isinstance(entry.fact, kind)]
 
     def standing(self, key: Address, member: Member | None, now: float) -> Standing:

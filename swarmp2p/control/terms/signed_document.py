@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, ClassVar, Generic, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 from swarmp2p.common.files import describe_json_error, expand_user, open_atomic_write, read_file_prefix
 from swarmp2p.common.identity import Key, keccak256, recover_vote_or_invite_signer
@@ -27,8 +27,6 @@ from swarmp2p.core.untrusted_json import parse_untrusted_json
 MAX_DOCUMENT_BYTES = 64 * 1024
 MAX_SIGNATURES = 256
 _YEAR_10000_TIMESTAMP = 253_402_300_800
-
-SignedMessageBodyT = TypeVar("SignedMessageBodyT", Invite, Vote, ProgramChange)
 
 
 def make_uint_value_format(bits: int) -> ManifestValueFormat:
@@ -51,7 +49,7 @@ def format_timestamp(timestamp: int) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class SignedDocument(Generic[SignedMessageBodyT]):
+class SignedDocument[SignedMessageBodyT: (Invite, Vote, ProgramChange)]:
     """A signed document: a message body with its signatures, valid for one contract on one chain.
 
     Subclasses such as `Invitation` and `Ballot` define the type of the body.

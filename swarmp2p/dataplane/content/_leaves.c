@@ -8,7 +8,7 @@
  * Importing this module fails on processors that have neither; unixfs.py uses hashlib there.
  */
 
-#define Py_LIMITED_API 0x030B0000
+#define Py_LIMITED_API 0x030D0000
 #include <Python.h>
 
 #if defined(__x86_64__)

@@ -6,7 +6,7 @@
  * This module links with no OpenSSL: there would be two then. It is told where `SSL_read` is in the one that pyOpenSSL uses.
  */
 
-#define Py_LIMITED_API 0x030B0000
+#define Py_LIMITED_API 0x030D0000
 #include <Python.h>
 
 #include <errno.h>

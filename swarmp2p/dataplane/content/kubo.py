@@ -16,7 +16,7 @@ from io import BytesIO
 from itertools import pairwise
 from os import PathLike
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 import httpx
@@ -42,7 +42,6 @@ from swarmp2p.dataplane.content.partial_files import StoredFileMetadata
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, cid_text, leaf_at, root
 
 _log = logging.getLogger(__name__)
-_ResultT = TypeVar("_ResultT")
 
 API_BASE_PATH = "/api/v0"
 MIN_KUBO_VERSION = (0, 37)
@@ -235,7 +234,9 @@ class KuboApi:
             connection._session.family = socket.AF_UNSPEC
         return client
 
-    def _call(self, command: str, work: Callable[[Any], _ResultT], retry_timeout: float | None = None) -> _ResultT:
+    def _call[ResultT](
+        self, command: str, work: Callable[[Any], ResultT], retry_timeout: float | None = None
+    ) -> ResultT:
         """Run `work` with the HTTP client, retrying with backoff while the node does not respond."""
         deadline = time.monotonic() + (self._retry_timeout if retry_timeout is None else retry_timeout)
         backoff = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)

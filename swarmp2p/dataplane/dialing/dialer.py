@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal, Protocol, TypeAlias, TypeVar
+from typing import Any, Literal, Protocol, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
 import h11
@@ -86,7 +86,6 @@ MIN_UPGRADE_INTERVAL = 15.0
 _MAX_TRACKED_KEYS = 1024
 _ALREADY_CONNECTED_MESSAGE = "no relayed connection is needed, because the member has connected in the meantime"
 
-_ResultT = TypeVar("_ResultT")
 ProxyUse: TypeAlias = Literal["first", "last", "only"]
 """When a configured proxy is tried, compared with a direct connection."""
 _Purpose: TypeAlias = Literal["request", "session", "probe"]
@@ -725,19 +724,19 @@ class Dialer:
             serve(direct)
 
 
-async def _race(
+async def _race[ResultT](
     routes: Sequence[Route],
-    prove: Callable[[Route, socket.socket | _Call], Awaitable[_ResultT]],
-    discard: Callable[[_ResultT], object],
+    prove: Callable[[Route, socket.socket | _Call], Awaitable[ResultT]],
+    discard: Callable[[ResultT], object],
     handshake_time: float,
-) -> tuple[Route, _ResultT]:
+) -> tuple[Route, ResultT]:
     """Return the first route on which `prove` succeeds, with its result. Raise `NoRouteError` if there is none."""
     failures: dict[str, Exception] = {}
     call_time = timeouts.scale_for_latency(CALL_WAIT_BEFORE_NEXT_DIAL)
     calls: list[trio.Event] = []
     handshakes: list[trio.Event] = []
 
-    async def try_route(route: Route) -> tuple[Route, _ResultT] | None:
+    async def try_route(route: Route) -> tuple[Route, ResultT] | None:
         for running, seconds in (calls, call_time), (handshakes, handshake_time):
             with trio.move_on_after(seconds):
                 for attempt in [*running]:

@@ -1,7 +1,5 @@
 """Reading and writing of streams between members, with limits on their size and on the time without progress."""
 
-from typing import TypeVar
-
 import trio
 
 from swarmp2p import timeouts
@@ -13,10 +11,8 @@ STREAM_IDLE_TIMEOUT = 30.0
 """Seconds without progress after which a single-request stream is abandoned."""
 _MIN_BYTES_PER_TIMEOUT_PERIOD = 1 << 16
 
-_ItemT = TypeVar("_ItemT")
 
-
-async def receive_ready_first(channel: trio.MemoryReceiveChannel[_ItemT]) -> _ItemT:
+async def receive_ready_first[ItemT](channel: trio.MemoryReceiveChannel[ItemT]) -> ItemT:
     """Receive from a bounded channel, without a checkpoint if an item is ready. A batch then wakes other tasks only once."""
     try:
         return channel.receive_nowait()

@@ -9,7 +9,7 @@ For example, a site's mean lies one deviation above the swarm's. It trains with 
 subtracts the scale again for its update.
 """
 
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -18,10 +18,9 @@ from swarmp2p.ml.merge.floats import TensorElementArray
 MAX_RATIO = 3.0
 MAX_OFFSET = 5.0
 """The limits from the paper."""
-ValueT = TypeVar("ValueT")
 
 
-class BatchNormTensors(NamedTuple, Generic[ValueT]):
+class BatchNormTensors[ValueT](NamedTuple):
     """The names or the values of a layer's tensors."""
 
     scale: ValueT

@@ -8,7 +8,7 @@
  * Compile without fused multiply-adds (-ffp-contract=off): they would round once instead of twice.
  */
 
-#define Py_LIMITED_API 0x030B0000
+#define Py_LIMITED_API 0x030D0000
 #include <Python.h>
 
 #include <float.h>

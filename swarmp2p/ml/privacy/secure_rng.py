@@ -5,15 +5,13 @@ generators are not designed for that, and training scripts often seed them.
 """
 
 import os
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import AES
 from cryptography.hazmat.primitives.ciphers.modes import CTR
-
-ArrayT = TypeVar("ArrayT", bound=Any)
 
 
 class SecureRng:
@@ -34,7 +32,7 @@ class SecureRng:
         return to_open_unit_interval(self.integers(count).astype(np.float64))
 
 
-def to_open_unit_interval(values: ArrayT) -> ArrayT:
+def to_open_unit_interval[ArrayT: Any](values: ArrayT) -> ArrayT:
     """Map results of `SecureRng.integers`, given as a float64 array or tensor, in place to the interval (0, 1)."""
     values += 0.5
     values *= 2.0**-52

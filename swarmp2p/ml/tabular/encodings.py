@@ -33,7 +33,7 @@ _DAMAGED_FILE_ERRORS = (
 )
 
 
-def utf8_chunks(path: Path, encoding: str) -> Generator[bytes, None, None]:
+def utf8_chunks(path: Path, encoding: str) -> Generator[bytes]:
     """Yield the file's content as UTF-8 with line feeds only. An empty `encoding` means UTF-8.
 
     Raises:

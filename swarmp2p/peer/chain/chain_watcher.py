@@ -8,7 +8,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -32,7 +32,6 @@ from swarmp2p.dataplane.network.interface import Host
 from swarmp2p.peer.chain.scan_checkpoints import keep_scan_checkpoints_recent
 from swarmp2p.peer.context import Context
 
-ResultT = TypeVar("ResultT")
 _log = logging.getLogger(__name__)
 
 CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY = 1.0, 4.0
@@ -234,7 +233,7 @@ async def read_multiaddrs(contract: Control, members: Sequence[Address]) -> Mapp
     return await (contract.addresses_of(members) if isinstance(contract, SwarmContract) else contract.addresses())
 
 
-async def retry_until_chain_reachable(step: Callable[[], Awaitable[ResultT]]) -> ResultT:
+async def retry_until_chain_reachable[ResultT](step: Callable[[], Awaitable[ResultT]]) -> ResultT:
     """Run `step` and return its result, retrying for as long as the chain is unreachable."""
     return await retry(step, ChainUnreachable, Backoff(CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY), _log)
 

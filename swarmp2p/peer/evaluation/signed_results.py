@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, TypeAlias, TypeVar
+from typing import Annotated, Any, Literal, TypeAlias
 
 from coincurve import PublicKey
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer
@@ -181,9 +181,6 @@ class EncryptedPredictionsResponse(EvaluationStatementBaseModel):
     """The encrypted predictions, in Base64."""
 
 
-StatementBodyT = TypeVar("StatementBodyT", ResultsTable, PredictionRequest, EncryptedPredictionsResponse)
-
-
 class _SignedStatementContent(EvaluationStatementBaseModel):
     chain: int
     contract: AccountAddressHex
@@ -192,7 +189,7 @@ class _SignedStatementContent(EvaluationStatementBaseModel):
 
 
 @dataclass(frozen=True, slots=True)
-class Statement(Generic[StatementBodyT]):
+class Statement[StatementBodyT: (ResultsTable, PredictionRequest, EncryptedPredictionsResponse)]:
     """A member's evaluation results, request for predictions, or answer to one, read from a file with a valid
     signature. `says` is that content.
     """
@@ -220,7 +217,7 @@ format_address_as_hex = to_hex
 """Format an address as a lowercase hexadecimal string with a `0x` prefix."""
 
 
-def statements_of_kind(
+def statements_of_kind[StatementBodyT: (ResultsTable, PredictionRequest, EncryptedPredictionsResponse)](
     statements: Iterable[Statement[Any]], kind: type[StatementBodyT]
 ) -> list[Statement[StatementBodyT]]:
     """Return the signed evaluation files (statements) whose content has the type `kind`, such as `ResultsTable`, oldest

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppres
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -81,7 +81,6 @@ if TYPE_CHECKING:
     from swarmp2p.peer.hosting.member_validator import MemberValidator
 
 _log = logging.getLogger(__name__)
-ResultT = TypeVar("ResultT")
 
 CHAIN_LINGER_SECONDS = 5.0
 """The longest time for which the host of a stopped swarm's chain waits for the other members to read the last block."""
@@ -369,7 +368,7 @@ def _open_roster(home: Home, description: HomeDescription) -> RosterFile:
     return RosterFile()
 
 
-async def _with_renewal(
+async def _with_renewal[ResultT](
     start: Callable[[PeerOptions], Awaitable[ResultT]],
     resources: OpenedPeerResources,
     description: HomeDescription,

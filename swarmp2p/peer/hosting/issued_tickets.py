@@ -9,7 +9,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from multiaddr.utils import is_wildcard
 
@@ -96,10 +96,7 @@ def _warn_of_unintended_loopback(home: Path, addresses: str) -> None:
         )
 
 
-TicketT = TypeVar("TicketT", bound=IssuedTicket)
-
-
-def read_issued_tickets(directory: Path, record: type[TicketT]) -> dict[str, TicketT]:
+def read_issued_tickets[TicketT: IssuedTicket](directory: Path, record: type[TicketT]) -> dict[str, TicketT]:
     """Return the records in `directory` by file stem."""
     return {path.stem: record(**read_saved_command_state(path)) for path in sorted(directory.glob("*.json"))}
 
@@ -119,7 +116,9 @@ def save_issued_ticket(path: Path, record: dict[str, Any], *, is_update: bool) -
     update_command_state(path, change)
 
 
-def find_presented_ticket(tickets: Iterable[TicketT], caller: Address, proof: str) -> TicketT | None:
+def find_presented_ticket[TicketT: IssuedTicket](
+    tickets: Iterable[TicketT], caller: Address, proof: str
+) -> TicketT | None:
     """Return the ticket whose secret `caller` has proved to know. It may have expired, or be bound to another key."""
     for issued in tickets:
         expected = ticket_possession_hmac(bytes.fromhex(issued.secret), caller)

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -87,7 +87,6 @@ from swarmp2p.peer.runtime.path_arguments import is_ticket_file
 from swarmp2p.peer.startup import require_options_fit_terms
 
 _log = logging.getLogger(__name__)
-ResultT = TypeVar("ResultT")
 
 INITIAL_RETRY_DELAY, MAX_RETRY_DELAY = 0.5, 10.0
 """The first and the longest delay in seconds between attempts to reach the founder."""
@@ -385,7 +384,7 @@ async def _negotiate(
     return offer, terms
 
 
-async def _retry(ticket: InvitationTicket, request: Callable[[], Awaitable[ResultT]]) -> ResultT:
+async def _retry[ResultT](ticket: InvitationTicket, request: Callable[[], Awaitable[ResultT]]) -> ResultT:
     backoff = Backoff(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY)
     reported = ""
     while True:

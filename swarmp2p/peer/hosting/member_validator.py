@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -43,7 +43,6 @@ from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.seats import Seats
 
 _log = logging.getLogger(__name__)
-_AnswerT = TypeVar("_AnswerT")
 
 GREETING_PROTOCOL_ID = f"{PREFIX}/validator-greeting"
 """The libp2p protocol whose request is a validator's public key as text, and whose response is a JSON greeting."""
@@ -156,7 +155,7 @@ class MemberValidator:
                 await ctx.wait_for_change()
             await trio.sleep(POLL_INTERVAL)
 
-    async def watch_inquiry(self, ask_founder: Callable[[], Awaitable[_AnswerT]]) -> _AnswerT:
+    async def watch_inquiry[AnswerT](self, ask_founder: Callable[[], Awaitable[AnswerT]]) -> AnswerT:
         """Call `ask_founder`, and remember a revocation, which ends the peer before the chain can show it."""
         try:
             return await ask_founder()

@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, asdict, dataclass, field, fields
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from swarmp2p.common.experiment_names import EXPERIMENT_NAME_PATTERN
 from swarmp2p.control.validator.program import GENESIS_PATTERN
@@ -186,7 +186,6 @@ class MembershipOffer:
         return json.dumps(asdict(self)).encode()
 
 
-MessageT = TypeVar("MessageT", bound="DataclassInstance")
 _Check = Callable[[Any], bool]
 _MAX_FOUNDERS = 64
 
@@ -260,7 +259,7 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
 }
 
 
-def parse_ticket_message(kind: type[MessageT], body: bytes) -> MessageT:
+def parse_ticket_message[MessageT: DataclassInstance](kind: type[MessageT], body: bytes) -> MessageT:
     """Parse a message from the other side of a ticket, ignoring fields that a later release may have added.
 
     Raises:

@@ -6,7 +6,7 @@ import os
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 from multiformats import CID
@@ -33,7 +33,6 @@ from swarmp2p.peer.files.saved_models import (
 from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES
 
 _log = logging.getLogger(__name__)
-ItemT = TypeVar("ItemT")
 
 SAVE_RETRY_DELAY = 30.0
 """Seconds before a model that could not be fetched or saved is tried again."""
@@ -270,7 +269,7 @@ class MergedModels:
             self._saved[kind] = model
 
 
-class ModelIterator(AsyncIterator[ItemT]):
+class ModelIterator[ItemT](AsyncIterator[ItemT]):
     """An async iterator over the current merged model of one kind and its successors, as the blocking `load` returns them.
 
     Nothing is queued, so a slow consumer gets the newest model next, and no round waits for it.

@@ -9,9 +9,7 @@ import ctypes
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
-
-ResultT = TypeVar("ResultT")
+from typing import Any
 
 EXIT_TIMEOUT = 5.0
 """Seconds that an exiting program waits for interrupted calls. A call that is blocked in native code may never end."""
@@ -21,7 +19,7 @@ class _ProgramExit(SystemExit):
     """The exception that interrupts an abandoned call."""
 
 
-class InterruptibleCall(Generic[ResultT]):
+class InterruptibleCall[ResultT]:
     """A function that runs in a worker thread, with the state needed to interrupt it and wait for it at exit."""
 
     def __init__(self, function: Callable[[], ResultT]) -> None:

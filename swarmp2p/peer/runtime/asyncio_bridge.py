@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from functools import partial, wraps
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Protocol
 
 import trio
 
@@ -40,11 +40,6 @@ class BridgedPeer(Protocol):
     def proposals(self) -> dict[str, BallotOrInvitation]: ...
     def events(self) -> trio.MemoryReceiveChannel[Event]: ...
     async def _prepare_to_close(self) -> None: ...
-
-
-PeerT = TypeVar("PeerT", bound=BridgedPeer)
-ResultT = TypeVar("ResultT")
-Parameters = ParamSpec("Parameters")
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +73,7 @@ def bridge_for_caller(peer: BridgedPeer) -> "AsyncioBridge | None":
     return None if peer._bridge is None or peer._bridge.is_peer_thread else peer._bridge
 
 
-def runs_in_peer_thread(
+def runs_in_peer_thread[PeerT: BridgedPeer, **Parameters, ResultT](
     method: Callable[Concatenate[PeerT, Parameters], Coroutine[Any, Any, ResultT]],
 ) -> Callable[Concatenate[PeerT, Parameters], Coroutine[Any, Any, ResultT]]:
     """Decorate an async method of a peer, so that an asyncio task can await it as well as a trio task."""
@@ -95,7 +90,9 @@ class TrioBridge:
     """The counterpart of `AsyncioBridge` for a peer that runs in the caller's own trio event loop."""
 
     @contextlib.asynccontextmanager
-    async def run(self, opening: contextlib.AbstractAsyncContextManager[PeerT]) -> AsyncIterator[PeerT]:
+    async def run[PeerT: BridgedPeer](
+        self, opening: contextlib.AbstractAsyncContextManager[PeerT]
+    ) -> AsyncIterator[PeerT]:
         """Enter `opening`, and yield its peer. Forked processes cannot use or close it, and it closes within seconds."""
         deadline = ClosingDeadline()
         with deadline.activate():
@@ -140,7 +137,9 @@ class AsyncioBridge:
     # In the asyncio event loop
 
     @contextlib.asynccontextmanager
-    async def run(self, opening: contextlib.AbstractAsyncContextManager[PeerT]) -> AsyncIterator[PeerT]:
+    async def run[PeerT: BridgedPeer](
+        self, opening: contextlib.AbstractAsyncContextManager[PeerT]
+    ) -> AsyncIterator[PeerT]:
         """Enter the trio context manager `opening` in a new thread, and yield its peer.
 
         As in trio, an error of the peer cancels the `async with` block and is then raised from it. The peer is closed
@@ -187,7 +186,7 @@ class AsyncioBridge:
             if has_cancelled:
                 task.uncancel()
 
-    async def call(self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    async def call[ResultT](self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Run an async function in the peer's thread, and return its result.
 
         If the calling task is cancelled, so is the function, and this method waits until it has ended.
@@ -240,7 +239,9 @@ class AsyncioBridge:
         return call_in_loop
 
     @contextlib.asynccontextmanager
-    async def _serve(self, opening: contextlib.AbstractAsyncContextManager[PeerT]) -> AsyncIterator[PeerT]:
+    async def _serve[PeerT: BridgedPeer](
+        self, opening: contextlib.AbstractAsyncContextManager[PeerT]
+    ) -> AsyncIterator[PeerT]:
         async with TrioBridge().run(opening) as peer, trio.open_nursery() as nursery:
             peer._bridge, self._peer = self, peer
             self._refresh_snapshot()
@@ -264,7 +265,7 @@ class AsyncioBridge:
             self.snapshot = PeerSnapshot(peer.status(), peer.proposals(), peer.multiaddrs)
 
 
-class BridgedIterator(AsyncIterator[ResultT]):
+class BridgedIterator[ResultT](AsyncIterator[ResultT]):
     """An async iterator for asyncio tasks that advances `iterator` in the peer's thread.
 
     An item that arrives while the waiting task is being cancelled is kept for the next call.

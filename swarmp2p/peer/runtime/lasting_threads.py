@@ -9,13 +9,11 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 from swarmp2p.peer.runtime.abandoned_calls import InterruptibleCall
-
-ResultT = TypeVar("ResultT")
 
 _threads: trio.lowlevel.RunVar[dict[int, "LastingThread"]] = trio.lowlevel.RunVar("lasting threads")
 """The threads of the current event loop, by the `id` of their owner, which need not be hashable."""
@@ -63,7 +61,7 @@ class LastingThread:
             job()
             del job
 
-    async def run(self, function: Callable[[], ResultT], limiter: trio.CapacityLimiter) -> ResultT:
+    async def run[ResultT](self, function: Callable[[], ResultT], limiter: trio.CapacityLimiter) -> ResultT:
         """Return the result of `function`. If cancelled, leave it running until it returns or the program exits.
 
         The call holds a token of `limiter` until it has ended, even if it was abandoned.

@@ -3,11 +3,9 @@
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from swarmp2p.common.files import anchor_path
-
-ArgumentsT = TypeVar("ArgumentsT", bound=Mapping[str, Any])
 
 _PATH_ARGUMENTS = ("home", "manifest", "invitation", "local_model", "initial_model", "draft")
 
@@ -24,7 +22,7 @@ def anchor_ticket(ticket: str | Path | None) -> str | Path | None:
     return anchor_path(ticket) if is_ticket_file(ticket) else ticket
 
 
-def anchor_path_arguments(arguments: ArgumentsT) -> ArgumentsT:
+def anchor_path_arguments[ArgumentsT: Mapping[str, Any]](arguments: ArgumentsT) -> ArgumentsT:
     """Return a copy of the keyword arguments of a peer or a callback, with `anchor_path` applied to each path."""
     anchored: dict[str, Any] = {
         name: anchor_path(value) if name in _PATH_ARGUMENTS else value for name, value in arguments.items()

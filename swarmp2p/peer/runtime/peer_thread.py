@@ -7,7 +7,6 @@ import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextvars import Context
-from typing import Generic, TypeVar
 
 import trio
 
@@ -16,15 +15,12 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.peer.runtime.caller_state import CallerState, opening_thread_state
 
-PeerT = TypeVar("PeerT")
-ResultT = TypeVar("ResultT")
-
 
 class CallAbandonedError(Exception):
     """The outcome of a call that was cancelled, or that the peer's thread could not finish because it ended."""
 
 
-class PeerThread(Generic[PeerT]):
+class PeerThread[PeerT]:
     """A thread that keeps a peer open, and runs async functions for other threads.
 
     Every future of this class completes, also if the peer fails or is closed.
@@ -92,7 +88,9 @@ class PeerThread(Generic[PeerT]):
         if self._thread is not None:
             self._thread.join()
 
-    def submit(self, function: Callable[[], Awaitable[ResultT]]) -> tuple[Future[ResultT], Callable[[], object]]:
+    def submit[ResultT](
+        self, function: Callable[[], Awaitable[ResultT]]
+    ) -> tuple[Future[ResultT], Callable[[], object]]:
         """Start an async function in the peer's event loop.
 
         Returns:
@@ -176,7 +174,7 @@ def _require_no_gevent_patches() -> None:
         )
 
 
-def future_result(future: Future[ResultT]) -> ResultT:
+def future_result[ResultT](future: Future[ResultT]) -> ResultT:
     """Return a future's result or raise its exception.
 
     A `SwarmError` loses its traceback, because the other thread's frames are of no use to the caller.

@@ -11,12 +11,9 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Concatenate,
-    Generic,
     NamedTuple,
-    ParamSpec,
     Protocol,
     TypeAlias,
-    TypeVar,
     runtime_checkable,
 )
 
@@ -29,8 +26,6 @@ from swarmp2p.ml.privacy.budget import PrivacyBudget
 if TYPE_CHECKING:
     from swarmp2p.ml.merge.training_methods import TrainingMethod
 
-_Parameters = ParamSpec("_Parameters")
-_ResultT = TypeVar("_ResultT")
 
 LEARNER_PRIVACY_METHOD_NAMES = ("belongs_to", "note_update", "privacy_spent")
 
@@ -133,7 +128,7 @@ class NeuralNetworkLearner(Protocol):
     def evaluating(self) -> AbstractContextManager[object]:
         """Return a context manager that restores the model's training mode after an evaluation."""
 
-    def read_weights_in_place(self, read: Callable[[Mapping[str, Any]], _ResultT], /) -> _ResultT:
+    def read_weights_in_place[ResultT](self, read: Callable[[Mapping[str, Any]], ResultT], /) -> ResultT:
         """Return the result of `read` for the weights that `get_weights` would return, without copying them."""
 
 
@@ -192,13 +187,13 @@ class StreamingLearner(Protocol):
         """
 
 
-class _OptionalMethod(Generic[_Parameters, _ResultT]):
+class _OptionalMethod[**Parameters, ResultT]:
     """A descriptor for the learner's implementation of a protocol's method, which is None if there is none."""
 
-    def __init__(self, declaration: Callable[Concatenate[Any, _Parameters], _ResultT]) -> None:
+    def __init__(self, declaration: Callable[Concatenate[Any, Parameters], ResultT]) -> None:
         self._name = declaration.__name__
 
-    def __get__(self, wrapper: "LearnerCapabilities | None", owner: type) -> Callable[_Parameters, _ResultT] | None:
+    def __get__(self, wrapper: "LearnerCapabilities | None", owner: type) -> Callable[Parameters, ResultT] | None:
         return None if wrapper is None else wrapper._find_method(self._name)
 
 
@@ -234,7 +229,7 @@ class LearnerCapabilities:
         attribute = getattr(self._learner, name, None)
         return attribute if callable(attribute) else None
 
-    def read_weights(self, read: Callable[[Any], _ResultT]) -> _ResultT:
+    def read_weights[ResultT](self, read: Callable[[Any], ResultT]) -> ResultT:
         """Return the result of `read` for the learner's weights, which are not copied if the learner allows that.
 
         `read` may run in the training thread, so it must not wait for that thread. It must not change or keep the weights.
@@ -242,13 +237,13 @@ class LearnerCapabilities:
         if not self.can_bypass_get_weights("read_weights_in_place"):
             return read(self._learner.get_weights())
 
-        def try_reading(weights: Mapping[str, Any]) -> _ResultT | OSError:
+        def try_reading(weights: Mapping[str, Any]) -> ResultT | OSError:
             try:
                 return read(weights)
             except OSError as error:  # If it passed through the learner's frames, the learner would be blamed for it.
                 return error
 
-        result: _ResultT | OSError = self._learner.read_weights_in_place(try_reading)
+        result: ResultT | OSError = self._learner.read_weights_in_place(try_reading)
         if isinstance(result, OSError):
             raise result
         return result

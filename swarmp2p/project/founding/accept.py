@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -79,8 +79,6 @@ from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE
 from swarmp2p.project.reviews.privacy import describe_test_result_sharing
 from swarmp2p.project.reviews.training_data import read_answer
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
-
-ResultT = TypeVar("ResultT")
 
 INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.5, 4.0
 """The initial and the longest delay in seconds between requests while this site waits for other members."""
@@ -317,7 +315,7 @@ class _SwarmJoinSession:
         await trio.sleep(add_jitter(self._poll_interval))
         self._poll_interval = min(MAX_POLL_INTERVAL, 1.1 * self._poll_interval)
 
-    async def _retry_until_reachable(self, step: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    async def _retry_until_reachable[ResultT](self, step: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Run `step`, and retry for as long as the inviter or the chain is unreachable.
 
         The first retries are silent, because the inviter's port closes briefly once the inviter has joined.

@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
-from typing import Generic, Self, TypeAlias, TypeVar
+from typing import Self, TypeAlias
 
 import numpy as np
 import pandas as pd
@@ -17,7 +17,6 @@ from swarmp2p.statistics.analyses.settings import AnalysisSettings
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
 
-ResultT = TypeVar("ResultT")
 NamedSums: TypeAlias = dict[str, PatientSum]
 
 
@@ -135,7 +134,7 @@ class Release:
     difference_hint: str = ""
 
 
-class Analysis(ABC, Generic[ResultT]):
+class Analysis[ResultT](ABC):
     """An analysis that proceeds in rounds. In each round, all sites compute sums for the same state.
 
     An instance keeps nothing between rounds that affects its result. The result must follow from the last round's
@@ -188,7 +187,7 @@ class Analysis(ABC, Generic[ResultT]):
         """Return the fewest patients on which a site's sums may concentrate. A site on its own sends them to nobody."""
         return site.min_count if self.plan.sites > 1 else 1
 
-    def check_totals(self, site: SiteData, state: NamedArrays, totals: NamedArrays) -> None:
+    def check_totals(self, site: SiteData, state: NamedArrays, totals: NamedArrays) -> None:  # noqa: B027
         """Raise `ForgedStateError` if the totals for `state` contradict the site's sums in a way that would expose it."""
 
     @abstractmethod
@@ -204,7 +203,7 @@ class Analysis(ABC, Generic[ResultT]):
         """Return the result, a permanent error, or the next state, given the totals of the sites' sums for `state`."""
 
 
-def run_in_process(analysis: Analysis[ResultT], sites: Sequence[SiteData]) -> ResultT:
+def run_in_process[ResultT](analysis: Analysis[ResultT], sites: Sequence[SiteData]) -> ResultT:
     """Run an analysis on several sites' data in this process, with the same rounding as in a swarm but no gate.
 
     Raises:

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 import numpy as np
 from scipy import special
@@ -42,7 +41,6 @@ from swarmp2p.statistics.survival.newton_step import SINGULARITY_TOLERANCE
 from swarmp2p.statistics.survival.partial_likelihood import score_residuals, single_site_cox_likelihood
 
 _COX_PREFIX = "cox."
-_ValueT = TypeVar("_ValueT")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -383,7 +381,7 @@ def _declare_step(rows: _SiteRows, name: str, values: FloatArray) -> PatientSum:
     raise UncheckedArrayError(f"The Cox model's array {name!r} does not name its patients, so it is not sent.")
 
 
-def _add_prefix(arrays: Mapping[str, _ValueT]) -> dict[str, _ValueT]:
+def _add_prefix[ValueT](arrays: Mapping[str, ValueT]) -> dict[str, ValueT]:
     return {_COX_PREFIX + name: value for name, value in arrays.items()}
 
 

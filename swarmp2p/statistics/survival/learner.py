@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, replace
 from math import prod
 from numbers import Integral
 from pathlib import Path
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import numpy as np
 
@@ -42,7 +42,6 @@ from swarmp2p.statistics.survival.fixed_point_sums import (
 from swarmp2p.statistics.survival.follow_up_data import SurvivalAnalysisSampleSizes
 from swarmp2p.statistics.survival.state_record import ForgedStateError, StateRecord, open_project_record
 
-ResultT = TypeVar("ResultT")
 NamedArrays: TypeAlias = Mapping[str, FloatArray]
 TensorShapesAndFormats: TypeAlias = Mapping[str, tuple[tuple[int, ...], FixedPointFormat]]
 """The shape and the fixed-point format of each tensor, by name."""
@@ -134,7 +133,7 @@ class SharedAnalysisSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class AnalysisProgress(Generic[ResultT]):
+class AnalysisProgress[ResultT]:
     """The progress of a multi-round survival analysis as decoded from a merged model: its result, or the state from
     which the next round continues.
     """
@@ -153,7 +152,7 @@ class AnalysisProgress(Generic[ResultT]):
         return self.outcome
 
 
-class FederatedStatisticalAnalysis(ABC, Generic[ResultT]):
+class FederatedStatisticalAnalysis[ResultT](ABC):
     """A statistical analysis that is computed from aggregate statistics summed over all sites, without access to any
     subject's record.
 
@@ -267,7 +266,7 @@ def load_weights(model: WeightsOrPath) -> Mapping[str, Any]:
     return read_weights(Path(model))
 
 
-class SummaryStatisticsLearner(ABC, Generic[ResultT]):
+class SummaryStatisticsLearner[ResultT](ABC):
     """A base learner that submits this site's aggregate statistics in each round, until the survival analysis has a
     result.
 
@@ -332,10 +331,10 @@ class SummaryStatisticsLearner(ABC, Generic[ResultT]):
             local_learner._load_model(local_learner.get_weights())
         return local_learner.result()
 
-    def train(self, interval: int) -> None:
+    def train(self, interval: int) -> None:  # noqa: B027
         """Do nothing, because `get_weights` computes this site's aggregate statistics on demand."""
 
-    def evaluate(self) -> None:
+    def evaluate(self) -> None:  # noqa: B027
         """Report no metric, so that the swarm's best model is its last one."""
 
     def get_weights(self) -> dict[str, Any]:

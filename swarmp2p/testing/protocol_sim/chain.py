@@ -53,7 +53,7 @@ class SimulatedSleep:
     shielded: bool = False
     """Whether the pause runs to its end even if the action is canceled."""
 
-    def __await__(self) -> Generator["SimulatedSleep", None, None]:
+    def __await__(self) -> Generator["SimulatedSleep"]:
         yield self
 
 

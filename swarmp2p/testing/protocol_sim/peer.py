@@ -13,7 +13,7 @@ from functools import partial
 from itertools import chain
 from pathlib import Path
 from random import Random
-from typing import Any, ParamSpec, TypeAlias
+from typing import Any, TypeAlias
 
 from swarmp2p.common.journal import CrashRecoveryJournal
 from swarmp2p.core.actions import TRAINING_ACTIONS, Action, Apply, FetchFile, Finish, Hold, SendReport
@@ -47,7 +47,6 @@ from swarmp2p.testing.protocol_sim.scenario import (
 )
 from swarmp2p.timeouts import scale_for_latency
 
-ActionResultRecorderParams = ParamSpec("ActionResultRecorderParams")
 ActionHandler: TypeAlias = Callable[["SimPeer", Any], Coroutine[SimulatedSleep, None, None]]
 """A coroutine function that performs an action with simulated pauses, and raises `SwarmError` to have it retried."""
 
@@ -680,7 +679,7 @@ class SimPeer:
     def _has_leaf_list(self, digest: Digest) -> bool:
         return self.holds(chunk_hashes_piece_id(digest))
 
-    def record_outcome(
+    def record_outcome[**ActionResultRecorderParams](
         self,
         outcome: Callable[ActionResultRecorderParams, None],
         *args: ActionResultRecorderParams.args,

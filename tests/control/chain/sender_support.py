@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -19,14 +19,13 @@ from tests.control.chain.fake_node import Pool, node
 
 KEY = Key.from_seed("sender")
 TO = b"\x05" * 20
-T = TypeVar("T")
 
 
 @pytest.fixture(autouse=True)
 def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Write the journal inline, because the mock clock would jump while a thread runs."""
 
-    async def run_sync(function: Callable[..., T], *args: Any) -> T:
+    async def run_sync[T](function: Callable[..., T], *args: Any) -> T:
         await trio.lowlevel.checkpoint()
         return function(*args)
 

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 import pytest
@@ -31,7 +31,6 @@ from tests.control.chain.fake_node import GWEI, Answers, Pool, node
 KEY = Key.from_seed("payer")
 TO = b"\x05" * 20
 SEND, LOOK = "eth_sendRawTransaction", "eth_getTransactionReceipt"
-T = TypeVar("T")
 
 
 class KilledError(BaseException):
@@ -42,7 +41,7 @@ class KilledError(BaseException):
 def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Write the journal inline, because the mock clock would jump while a thread runs."""
 
-    async def run_sync(function: Callable[..., T], *args: Any) -> T:
+    async def run_sync[T](function: Callable[..., T], *args: Any) -> T:
         await trio.lowlevel.checkpoint()
         return function(*args)
 

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable, Generator
 from pathlib import Path
 from types import coroutine
-from typing import TypeVar, TypeVarTuple
+from typing import TypeVarTuple
 
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
@@ -17,7 +17,6 @@ from swarmp2p.dataplane.content.exchange.server import (
 )
 from tests.dataplane.content.wire import Dictated, pattern
 
-_T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
 
 DATA = pattern(2 * CHUNK_SIZE)
@@ -59,7 +58,7 @@ class Connection(Dictated):
         self._conversation = serve_requests(self, answers, ServerLimits(), allow_wait=True)
         self._calls: list[str] = []
 
-    async def run_blocking(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
+    async def run_blocking[T](self, function: Callable[[*_Args], T], *args: *_Args) -> T:
         self._calls.append(getattr(function, "__name__", "?"))
         return function(*args)
 
@@ -77,7 +76,7 @@ class Connection(Dictated):
 
 
 @coroutine
-def _suspend() -> Generator[None, None, None]:
+def _suspend() -> Generator[None]:
     yield
 
 

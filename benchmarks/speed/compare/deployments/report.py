@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
 from importlib.metadata import distributions
-from typing import TypeVar
 
 from benchmarks.speed.compare.deployments.deployment import PROGRAMS, Deployment, DeploymentError, Scenario
 from benchmarks.speed.compare.deployments.flower import Flower
@@ -27,8 +26,6 @@ MAX_RATIO = 0.5
 MAX_OTHER_LOAD = 0.1
 """The number of cores that other programs may use before the times are marked as unreliable."""
 
-Result = TypeVar("Result", Rounds, Restart)
-
 
 def run(args: argparse.Namespace) -> None:
     """Run the comparison. Exit with an error if a system fails, or if a ratio misses a bound that applies."""
@@ -40,7 +37,7 @@ def run(args: argparse.Namespace) -> None:
     restarts: list[Restart] = []
     errors: list[str] = []
 
-    def attempt(
+    def attempt[Result: (Rounds, Restart)](
         label: str, measure: Callable[[], Result], describe: Callable[[Result], str], results: list[Result]
     ) -> None:
         try:

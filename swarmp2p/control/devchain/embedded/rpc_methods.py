@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cached_property, lru_cache, partial
 from itertools import islice
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import trio
 from eth_bloom.bloom import BloomFilter
@@ -230,7 +230,6 @@ MAX_READ_DELAY, MAX_QUEUED_READS = 5.0, 2048
 _SHEDDABLE_METHODS = ("eth_call", "eth_getLogs")
 
 _log = logging.getLogger(__name__)
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(eq=False, slots=True)
@@ -441,7 +440,7 @@ class RpcDispatcher:
         for cache in (self._recent_blocks, self._recent_transactions):
             evict_oldest(cache, min(_RECENT_ENTRIES_PER_SENDER * senders, _MAX_RECENT_ENTRIES))
 
-    async def _run_locked(self, function: Callable[[], ResultT], cache_key: Hashable = None) -> ResultT:
+    async def _run_locked[ResultT](self, function: Callable[[], ResultT], cache_key: Hashable = None) -> ResultT:
         """Run a function on the chain in a worker thread, holding the lock.
 
         With a `cache_key`, the result is cached until the next block. All peers send the same request after each block,
@@ -589,7 +588,7 @@ class RpcDispatcher:
         finally:
             del self._queued[: len(batch)]
 
-    async def _mine(self, function: Callable[[], ResultT]) -> ResultT:
+    async def _mine[ResultT](self, function: Callable[[], ResultT]) -> ResultT:
         """Run a function that may produce a block, then update the caches and wake waiters. The caller must hold the
         lock.
         """
@@ -610,7 +609,7 @@ class RpcDispatcher:
         return result
 
 
-async def _run_in_thread(function: Callable[[], ResultT]) -> ResultT:
+async def _run_in_thread[ResultT](function: Callable[[], ResultT]) -> ResultT:
     """Run a function in a thread, waiting for it even if canceled, and convert chain errors to `RpcError`."""
     try:
         return await trio.to_thread.run_sync(function)

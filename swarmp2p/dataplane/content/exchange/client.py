@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from swarmp2p import timeouts
 from swarmp2p.core.errors import ContentCorrupt
@@ -639,9 +639,6 @@ class SingleSourceDownloader:
         self._arrivals.mark_arrived(target.object, chunks)
 
 
-_ResultT = TypeVar("_ResultT")
-
-
 class Libp2pStreamConnection:
     """A content exchange connection over a libp2p stream. It is closed after use instead of being pooled."""
 
@@ -649,7 +646,7 @@ class Libp2pStreamConnection:
         self._stream = stream
         self._pipe = TrioHttpByteStream(stream, offload)
 
-    async def run(self, conversation: RequestResponseRoutine[_ResultT]) -> _ResultT:
+    async def run[ResultT](self, conversation: RequestResponseRoutine[ResultT]) -> ResultT:
         """Run `conversation`, an async function that exchanges HTTP messages, over the stream and return its result."""
         return await conversation(self._pipe)
 

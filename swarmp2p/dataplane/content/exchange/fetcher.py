@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 from weakref import WeakValueDictionary
 
 import trio
@@ -85,7 +85,6 @@ class DownloadRatesBySource:
 
 
 _log = logging.getLogger(__name__)
-_ResultT = TypeVar("_ResultT")
 ContentExchangeConnection: TypeAlias = TlsConnection | Libp2pStreamConnection
 AssignedDownloadChunksGetter: TypeAlias = Callable[[], Awaitable[Collection[int]]]
 """An async function that returns the chunks that this peer fetches from a slow source on behalf of all receivers."""
@@ -437,14 +436,14 @@ class Fetcher:
             raise ConnectionError("could not open a direct TLS connection to the member")
         return Libp2pStreamConnection(await self._carrier.open(peer), self._offload)
 
-    async def _with_connection(
+    async def _with_connection[ResultT](
         self,
         peer: Address,
-        use: Callable[[ContentExchangeConnection, float], Awaitable[tuple[_ResultT, bool]]],
+        use: Callable[[ContentExchangeConnection, float], Awaitable[tuple[ResultT, bool]]],
         *,
         direct: bool = False,
         is_preferred: bool = False,
-    ) -> _ResultT | str:
+    ) -> ResultT | str:
         """Connect to `peer` and return the result of `use`, or a string that describes how the peer failed.
 
         `use` receives the stall timeout, and returns its result and whether the connection can be reused. Only a

@@ -8,16 +8,13 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Protocol, TypeAlias, TypeVar, TypeVarTuple
+from typing import Any, Protocol
 
 import trio
 
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import SecureSocket
 from swarmp2p.dataplane.content.interface import Stream
-
-_ResultT = TypeVar("_ResultT")
-_CallArgsTs = TypeVarTuple("_CallArgsTs")
 
 CONNECTION_ERRORS = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
 """The exceptions that a stream or carrier raises when the remote side is gone."""
@@ -26,20 +23,20 @@ CONNECTION_ERRORS = (OSError, trio.BrokenResourceError, trio.ClosedResourceError
 class BlockingCallRunner(Protocol):
     """An async callable that runs a blocking function without blocking the event loop."""
 
-    async def __call__(self, function: Callable[[*_CallArgsTs], _ResultT], *args: *_CallArgsTs) -> _ResultT: ...
+    async def __call__[*ArgsT, ResultT](self, function: Callable[[*ArgsT], ResultT], *args: *ArgsT) -> ResultT: ...
 
 
 def make_worker_thread_runner(limit: int) -> BlockingCallRunner:
     """Return an `BlockingCallRunner` that runs functions in trio's worker threads, at most `limit` at a time."""
     limiter = trio.CapacityLimiter(limit)
 
-    async def run(function: Callable[[*_CallArgsTs], _ResultT], *args: *_CallArgsTs) -> _ResultT:
+    async def run[*ArgsT, ResultT](function: Callable[[*ArgsT], ResultT], *args: *ArgsT) -> ResultT:
         return await trio.to_thread.run_sync(function, *args, limiter=limiter)
 
     return run
 
 
-async def run_in_trio_thread(function: Callable[[*_CallArgsTs], _ResultT], *args: *_CallArgsTs) -> _ResultT:
+async def run_in_trio_thread[*ArgsT, ResultT](function: Callable[[*ArgsT], ResultT], *args: *ArgsT) -> ResultT:
     """Run a blocking function in the trio thread. Tests with a fake clock need this, since it does not wait for threads."""
     await trio.lowlevel.checkpoint()
     return function(*args)
@@ -89,7 +86,7 @@ class ThreadSafeNotifier:
         """Block this thread until the next `send`, for at most `timeout` seconds."""
         self._wait_for_change(self._count, timeout)
 
-    def wait_for(self, find: Callable[[], _ResultT | None], timeout: float) -> _ResultT | None:
+    def wait_for[ResultT](self, find: Callable[[], ResultT | None], timeout: float) -> ResultT | None:
         """Call `find` now and after each `send`, and return its first non-None result, or None after `timeout` seconds."""
         deadline = time.monotonic() + timeout
         while True:
@@ -157,7 +154,7 @@ class HttpByteStream(ABC):
         """
 
     @abstractmethod
-    async def run_blocking(self, function: Callable[[*_CallArgsTs], _ResultT], *args: *_CallArgsTs) -> _ResultT:
+    async def run_blocking[*ArgsT, ResultT](self, function: Callable[[*ArgsT], ResultT], *args: *ArgsT) -> ResultT:
         """Call a blocking function without blocking the event loop, and return its result."""
 
     @abstractmethod
@@ -189,7 +186,7 @@ class HttpByteStream(ABC):
         return count
 
 
-RequestResponseRoutine: TypeAlias = Callable[[HttpByteStream], Coroutine[Any, Any, _ResultT]]
+type RequestResponseRoutine[ResultT] = Callable[[HttpByteStream], Coroutine[Any, Any, ResultT]]
 """An async function that exchanges requests and responses over a `HttpByteStream`, and awaits nothing else."""
 
 
@@ -221,7 +218,7 @@ class TrioHttpByteStream(HttpByteStream):
         with trio.fail_after(timeout):
             return await self._receive_head(limit, lambda: self._stream.receive_some(_STREAM_READ_BYTES))
 
-    async def run_blocking(self, function: Callable[[*_CallArgsTs], _ResultT], *args: *_CallArgsTs) -> _ResultT:
+    async def run_blocking[*ArgsT, ResultT](self, function: Callable[[*ArgsT], ResultT], *args: *ArgsT) -> ResultT:
         return await self._offload(function, *args)
 
     async def wait_for_signal(self, signal: ThreadSafeNotifier, timeout: float) -> None:
@@ -238,7 +235,7 @@ class BlockingTlsByteStream(HttpByteStream):
         super().__init__()
         self._socket = socket
 
-    def run(self, conversation: RequestResponseRoutine[_ResultT]) -> _ResultT:
+    def run[ResultT](self, conversation: RequestResponseRoutine[ResultT]) -> ResultT:
         """Run `conversation`, an async function that exchanges HTTP messages on this socket, in the calling thread.
 
         Return its result or raise its exception.
@@ -272,7 +269,7 @@ class BlockingTlsByteStream(HttpByteStream):
 
         return await self._receive_head(limit, receive)
 
-    async def run_blocking(self, function: Callable[[*_CallArgsTs], _ResultT], *args: *_CallArgsTs) -> _ResultT:
+    async def run_blocking[*ArgsT, ResultT](self, function: Callable[[*ArgsT], ResultT], *args: *ArgsT) -> ResultT:
         return function(*args)
 
     async def wait_for_signal(self, signal: ThreadSafeNotifier, timeout: float) -> None:

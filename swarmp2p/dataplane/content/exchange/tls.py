@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from cryptography import x509
@@ -364,7 +364,6 @@ def abort_socket(sock: socket.socket) -> None:
         sock.shutdown(socket.SHUT_RDWR)
 
 
-_ResultT = TypeVar("_ResultT")
 _BYTES_PER_SEND_CALL = 64 * 1024
 """The number of bytes sent per call. If a write would block, OpenSSL must be given the same bytes again."""
 
@@ -409,9 +408,9 @@ class SecureStream(trio.abc.Stream):
             self._sock.close()
         await trio.lowlevel.checkpoint()
 
-    async def _retry_when_ready(
-        self, wait_ready: Callable[[SecureSocket], Awaitable[None]], operation: Callable[[], _ResultT]
-    ) -> _ResultT:
+    async def _retry_when_ready[ResultT](
+        self, wait_ready: Callable[[SecureSocket], Awaitable[None]], operation: Callable[[], ResultT]
+    ) -> ResultT:
         """Run a non-blocking socket operation, waiting with `wait_ready` and retrying whenever it would block."""
         await trio.lowlevel.checkpoint()
         while True:

@@ -7,7 +7,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
@@ -34,7 +34,6 @@ from swarmp2p.dataplane.content.exchange.tls import (
 
 _log = logging.getLogger(__name__)
 
-_ResultT = TypeVar("_ResultT")
 
 MIN_REDIAL_DELAY, MAX_REDIAL_DELAY = 1.0, 8.0
 """The range of seconds before a member is dialed again after a failure. The delay doubles with each failure in a row.
@@ -99,13 +98,13 @@ class TlsConnection:
         """Whether the connection was reused and failed without any answer, which says nothing about the member."""
         return self._broken and self.idle_since < math.inf and not self.sock.has_received
 
-    async def run(self, conversation: RequestResponseRoutine[_ResultT]) -> _ResultT:
+    async def run[ResultT](self, conversation: RequestResponseRoutine[ResultT]) -> ResultT:
         """Run `conversation`, an async function that exchanges HTTP messages on this connection, in a worker thread.
 
         After a cancellation or an error, the connection cannot be reused.
         """
 
-        def run_in_thread() -> _ResultT:
+        def run_in_thread() -> ResultT:
             self._in_use = True
             try:
                 return self._pipe.run(conversation)
@@ -128,7 +127,7 @@ class TlsConnection:
             self.sock.abort()
             raise
 
-    async def run_on_loop(self, conversation: RequestResponseRoutine[_ResultT]) -> _ResultT:
+    async def run_on_loop[ResultT](self, conversation: RequestResponseRoutine[ResultT]) -> ResultT:
         """Run `conversation`, an async function that exchanges HTTP messages, in the current trio task.
 
         For a few bytes, this is faster than waking a thread.
