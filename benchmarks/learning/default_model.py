@@ -129,7 +129,8 @@ def calibration_slope(y: pd.Series, predicted: Any) -> float:
         return float(np.polyfit(predicted, y, 1)[0])
     log_odds = logit(predicted.clip(1e-6, 1 - 1e-6)).T
     fits = [
-        LogisticRegression(C=1e9).fit(log_odds[code, :, None], y.cat.codes == code) for code in np.unique(y.cat.codes)
+        LogisticRegression(alpha=1e-9).fit(log_odds[code, :, None], y.cat.codes == code)
+        for code in np.unique(y.cat.codes)
     ]
     return float(np.mean([fit.coef_ for fit in fits]))
 

@@ -84,7 +84,7 @@ class BoostingLearner(BoostedModel):
         y: The outcome. Floating-point numbers without `classes` mean regression.
         classes: All classes that any member may have. Defaults to the categories of a categorical `y`.
         patients: The patient identifier of each row. By default, each row is another patient.
-        l2: The linear model's penalty on the summed loss, which is 1 / `C` of scikit-learn's `LogisticRegression`.
+        l2: The linear model's penalty on the summed loss, which is `alpha` of scikit-learn's `LogisticRegression`.
         max_trees: The number of trees of all members for which the model has space. With 0, the model is linear.
         learning_rate: The factor by which each round's trees are shrunk.
         max_depth: The depth of a tree.

@@ -16,6 +16,7 @@ import sys
 import threading
 import unicodedata
 import uuid
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -558,6 +559,7 @@ class SqliteStoreBase:
                 with contextlib.suppress(PermissionError):  # The file may belong to another user.
                     os.chmod(path, 0o600)
             self._db = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
+            weakref.finalize(self, self._db.close).atexit = False  # At exit, other threads may still use it.
             self._db.execute("PRAGMA journal_mode = WAL")
             self._db.execute(f"PRAGMA wal_autocheckpoint = {_WAL_CHECKPOINT_PAGES}")
             self._db.execute(f"PRAGMA cache_size = -{_PAGE_CACHE_KIB}")

@@ -70,6 +70,8 @@ def tls_context() -> ssl.SSLContext:
             f"Cannot load the CA certificates specified by {settings}: {error}.",
             "Set the variable to the path of a certificate file in PEM format.",
         ) from None
+    # Organizations' own certificates often lack extensions that RFC 5280 asks for, but that browsers and curl do not need.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 

@@ -178,6 +178,7 @@ def test_a_corrected_password_works_at_once_and_the_old_one_is_tried_after_the_p
 
 async def test_a_server_inside_the_tunnel_cannot_suspend_the_login(proxy, tmp_path):
     context = ssl.create_default_context(cafile=inspect_tls(proxy, tmp_path))
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.check_hostname, proxy.inner_response = False, refusal(407, "Basic")
     async with httpx.AsyncClient(transport=ProxyAwareTransport(context), trust_env=False) as client:
         for _ in range(2):

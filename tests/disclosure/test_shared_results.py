@@ -141,7 +141,7 @@ def test_merged_bins_give_the_calibration_and_true_points_of_the_roc_curve(indic
     board = share(board_with(*sites), indices)
     row = details_of(board)["calibration"][-1]
     assert (row["cases"], row["events"], row["expected"]) == (1900, truth.sum(), pytest.approx(risks.sum(), abs=0.1))
-    pooled = LogisticRegression(C=1e9).fit(np.log(risks / (1 - risks))[:, None], truth)
+    pooled = LogisticRegression(alpha=1e-9).fit(np.log(risks / (1 - risks))[:, None], truth)
     assert row["metrics"]["calibration slope"]["value"] == pytest.approx(pooled.coef_[0, 0], abs=0.03)
     true_points = [((risks[truth] >= edge).mean(), (risks[~truth] < edge).mean()) for edge in (0, *FINE_EDGES, 1)]
     assert len(row["roc"]) > 5

@@ -75,7 +75,7 @@ def _members(cls: type) -> Iterator[tuple[str, str]]:
     """Yield the public members that this project's classes give to `cls`, with their descriptions."""
     names: set[str] = set()
     for base in filter(_is_ours, cls.__mro__):
-        names |= {*vars(base), *vars(base).get("__annotations__", ()), *_instance_attributes(base)}
+        names |= {*vars(base), *inspect.get_annotations(base), *_instance_attributes(base)}
     for name in sorted(names):
         if name.startswith("_") and name not in PROTOCOL_METHODS:
             continue

@@ -77,7 +77,7 @@ def test_a_poisson_fit_recovers_from_a_step_that_overflows(table):
 def test_ridge_penalizes_standardized_predictors_and_gives_no_intervals(table):
     result, x = regress(table, "logistic", "ill", PREDICTORS, ridge=30), pooled_design(table)[:, 1:]
     scale = x.std(axis=0, ddof=1)
-    pooled = LogisticRegression(C=1 / 30, solver="newton-cholesky", tol=1e-12).fit(x / scale, table.ill)
+    pooled = LogisticRegression(alpha=30, solver="newton-cholesky", tol=1e-12).fit(x / scale, table.ill)
     np.testing.assert_allclose(
         estimates(result.coefficients), [*pooled.intercept_, *pooled.coef_[0] / scale], rtol=1e-7
     )

@@ -146,7 +146,7 @@ def test_ridge_agrees_with_scikit_learn(family, name, outcome, predictors, subgr
     # scikit-learn penalizes all columns. Stretching a site's indicator by 1e5 reduces its penalty by 1e10.
     scale = np.where([item.term.site is None for item in result.coefficients], x.std(axis=0, ddof=1), 1e-5)[1:]
     pooled = {
-        "logistic": linear_model.LogisticRegression(C=1 / RIDGE, solver="newton-cholesky", tol=1e-10),
+        "logistic": linear_model.LogisticRegression(alpha=RIDGE, solver="newton-cholesky", tol=1e-10),
         "linear": linear_model.Ridge(RIDGE, solver="svd"),
         "poisson": linear_model.PoissonRegressor(alpha=RIDGE / len(y), solver="newton-cholesky", tol=1e-10),
     }[family].fit(x[:, 1:] / scale, y)

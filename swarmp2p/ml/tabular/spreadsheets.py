@@ -3,6 +3,7 @@
 import logging
 import zipfile
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,15 +38,17 @@ class Spreadsheet:
     def __init__(self, path: Path, names: Mapping[str, str] | None, settings: SiteSettings) -> None:
         self._path, self._settings = path, settings
         self.metadata: Mapping[int, ColumnMetadata] = {}
+        self._is_ods = False  # calamine does not read the merged cells of this format.
         try:
             if path.suffix.lower() != ".xls" and zipfile.is_zipfile(path):
                 with zipfile.ZipFile(path) as archive:
                     require_memory(path, sum(entry.file_size for entry in archive.infolist()))
+                    self._is_ods = "content.xml" in archive.namelist()
             with CalamineWorkbook.from_path(path) as book:
                 sheet = self._choose_sheet(book, names)
                 self._rows: list[list[Any]] = sheet.to_python(skip_empty_area=False)
                 details = read_sheet_cell_metadata(path, sheet.name)
-                merged = sheet.merged_cell_ranges or []
+                merged = [] if self._is_ods else sheet.merged_cell_ranges or []
         except ConfigError:
             raise
         except Exception as error:  # The errors of calamine, xlrd and the XML parser have no common base class.
@@ -70,13 +73,14 @@ class Spreadsheet:
         self.sample = {number: row for number, row in below if any(row)}
 
     def _choose_sheet(self, book: CalamineWorkbook, names: Mapping[str, str] | None) -> CalamineSheet:
+        load_sheet = partial(book.get_sheet_by_name, load_merged_cells=not self._is_ods)
         if self._settings.sheet:
             if self._settings.sheet not in book.sheet_names:
                 problem = f"{self._path} has no sheet {self._settings.sheet!r}."
                 raise ConfigError(problem, f"Set `sheet` in own.toml to one of: {', '.join(book.sheet_names)}.")
-            return book.get_sheet_by_name(self._settings.sheet)
+            return load_sheet(self._settings.sheet)
         listed = [candidate for candidate in book.sheets_metadata if candidate.typ == SheetTypeEnum.WorkSheet]
-        sheets = [book.get_sheet_by_name(candidate.name) for candidate in listed]
+        sheets = [load_sheet(candidate.name) for candidate in listed]
         visible = {candidate.name for candidate in listed if candidate.visible == SheetVisibleEnum.Visible}
         wanted = {normalize_text(name) for name in (names or {}).values()}
         matches = {

@@ -75,7 +75,7 @@ def test_agreement_file_round_trips_and_is_validated(tmp_path: Path) -> None:
         path.write_text(text)
         with pytest.raises(AgreementMissing):
             Agreement.load(path)
-    for text, problem in {'{"version": 1,\n}': "line 2 is not valid JSON", "\n": "the file is empty"}.items():
+    for text, problem in {'{"version": 1,\n"manifest"}': "line 2 is not valid JSON", "\n": "the file is empty"}.items():
         path.write_text(text)
         with pytest.raises(AgreementMissing, match=f"not a founder's agreement: {problem}"):
             Agreement.load(path)
