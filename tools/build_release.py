@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import zipfile
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -22,7 +23,7 @@ from portable_wheels import UV, run
 from pythons import find_python
 from revisions import checkout
 
-PYTHON_VERSIONS = ("3.11", "3.12", "3.13")
+PYTHON_VERSIONS = ("3.13", "3.14", "3.15")
 Package = tuple[str, str, str]
 """The ecosystem, name and version of a package, as in its package URL."""
 
@@ -33,7 +34,7 @@ def sha256(path: Path) -> str:
 
 def resolve_python_packages(source: Path) -> list[Package]:
     """Return the tested versions of what pip installs for `swarmp2p[demo]`."""
-    options = "--quiet", "--no-config", "--extra=demo", "--constraints=constraints.txt", "--python-version=3.11"
+    options = "--quiet", "--no-config", "--extra=demo", "--constraints=constraints.txt"
     pins = run(*UV, "pip", "compile", "pyproject.toml", *options, directory=source)
     return [("pypi", name, version) for name, version in re.findall(r"(?m)^([\w.-]+)==(\S+)", pins)]
 
@@ -97,21 +98,21 @@ def require_python(version: str, directory: Path) -> str:
     return str(directory / version / "bin/python")
 
 
-def build_dependencies(packages: list[Package], pythons: list[str], output: Path) -> dict[Path, list[Package]]:
-    """Build the wheels that `packages` do not publish, with their license notices, and return each wheel's contents."""
-    gmp = portable_wheels.find_gmp()
-    contents = {}
-    notices = []
-    for package in packages:
-        _, name, version = package
-        if name not in portable_wheels.PACKAGES_WITHOUT_WHEELS:
-            continue
-        notices.append(portable_wheels.build_dependency(name, version, pythons, output))
-        for wheel in sorted(output.glob(f"{name.replace('-', '_')}-*.whl")):
-            contents[wheel] = [package]
-            if portable_wheels.contains_gmp(wheel):
-                contents[wheel].append(("generic", "gmp", gmp.version))
-    portable_wheels.write_notices(notices, gmp, output)
+def build_dependencies(source: Path, pythons: list[str], output: Path) -> dict[Path, list[Package]]:
+    """Build the wheels that the dependencies do not publish, with their license notices, and return their contents."""
+    pythons_by_package = defaultdict(list)
+    for python in pythons:
+        for package in portable_wheels.find_missing_wheels(source, python):
+            pythons_by_package[package].append(python)
+    contents, libraries, notices = {}, {}, []
+    for package, its_pythons in pythons_by_package.items():
+        notices.append(portable_wheels.build_dependency(package, its_pythons, source, output))
+        for wheel in sorted(output.glob(f"{package.name.replace('-', '_')}-{package.version}-*.whl")):
+            contents[wheel] = [("pypi", package.name, package.version)]
+            for library in portable_wheels.list_bundled_libraries(wheel):
+                contents[wheel].append(("generic", library.name, library.version))
+                libraries[library.name] = library
+    portable_wheels.write_notices(notices, libraries.values(), output)
     return contents
 
 
@@ -125,11 +126,9 @@ def build(commit: str, source: Path, output: Path, pythons: list[str], *, all_va
     if suffixes.count(".so") != suffixes.count(".c"):  # They are optional, so setuptools ignores a failure.
         sys.exit("error: The C extensions were not built. Install a C compiler and Python's headers.")
     wheel = portable_wheels.make_portable(wheel)
-    packages = resolve_python_packages(source)
-    contents = dict.fromkeys(sorted(output.iterdir()), packages + read_contract_libraries(source))
-    contents |= build_dependencies(packages, pythons, output)
-    for python in pythons:
-        portable_wheels.require_wheels(source, python, output)
+    packages = resolve_python_packages(source) + read_contract_libraries(source)
+    contents = dict.fromkeys(sorted(output.iterdir()), packages)
+    contents |= build_dependencies(source, pythons, output)
     platforms = ["--all"] if all_validators else []
     for line in run(sys.executable, source / "validator/build_wheel.py", output, *platforms).splitlines():
         contents[Path(line)] = read_linked_modules(Path(line))
