@@ -179,10 +179,8 @@ class SupervisedScript:
                 target=self._read_output, args=(process.stdout,), name="swarmp2p-printed", daemon=True
             )
             output_reader.start()
-            if hasattr(os, "waitid"):  # WNOWAIT keeps the process ID reserved until the script's workers are killed.
-                os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
-            else:  # macOS lacks `waitid` before Python 3.13.
-                process.wait()
+            # WNOWAIT keeps the process ID reserved until the script's workers are killed.
+            os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
             self.kill()
             with self._kill_lock:
                 self._process_group = None

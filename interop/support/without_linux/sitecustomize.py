@@ -21,7 +21,7 @@ LINUX_ONLY = {
     (
         os,
         posix,
-    ): "sched_getaffinity sched_setaffinity waitid O_PATH O_TMPFILE O_DIRECT O_NOATIME memfd_create pipe2 splice "
+    ): "sched_getaffinity sched_setaffinity O_PATH O_TMPFILE O_DIRECT O_NOATIME memfd_create pipe2 splice "
     "posix_fallocate posix_fadvise fdatasync copy_file_range eventfd getxattr setxattr listxattr removexattr "
     "getresuid getresgid getrandom unshare setns",
     (socket, _socket): "TCP_CORK TCP_KEEPIDLE TCP_CONGESTION TCP_INFO TCP_USER_TIMEOUT TCP_QUICKACK SO_PEERCRED "
