@@ -2,10 +2,10 @@
 #
 #   podman build --format docker --tag swarmp2p --build-arg EXTRAS=demo,torch .
 
-# Any image of Debian 12 or 13. Later ones have a Python that swarmp2p does not support.
-ARG BASE=debian:bookworm-slim
+# Any image of Debian 13. Every dependency that needs a system library has a wheel for its Python, which is 3.13.
+ARG BASE=debian:trixie-slim
 # Any image that has Go 1.27 or later in /usr/local/go.
-ARG GO=golang:1.27-bookworm
+ARG GO=golang:1.27-trixie
 
 FROM $GO AS go
 
@@ -31,7 +31,7 @@ COPY swarmp2p swarmp2p
 COPY --from=validator /wheels /wheels
 ARG EXTRAS=demo
 # Flower needs other versions of these packages than the other extras are tested with.
-RUN case "$EXTRAS" in *flower*) sed -i -E '/^(fastapi|packaging|ray|rich|starlette|typer|uvicorn)==/d' constraints.txt; esac
+RUN case "$EXTRAS" in *flower*) sed -i -E '/^(cryptography|fastapi|packaging|pyopenssl|ray|rich|starlette|typer|uvicorn)==/d' constraints.txt; esac
 RUN /opt/swarmp2p/bin/uv pip install --python /opt/swarmp2p --no-cache --compile-bytecode \
     --constraints constraints.txt ".[$EXTRAS]" /wheels/*.whl
 

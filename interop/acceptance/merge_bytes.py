@@ -3,7 +3,7 @@
 It covers the merge vectors, the start-up self-test, masked updates, and every dtype, rule and codec, under:
 
 * this environment's NumPy, with and without SIMD;
-* the oldest supported NumPy and a later one, each in its own environment, with and without SIMD;
+* the oldest supported NumPy and Python, in their own environment, with and without SIMD;
 * NumPy for aarch64 under qemu (tools/aarch64), if available, with and without the C extension.
 
 Each runs in a separate process and prints digests, which must all be equal.
@@ -26,8 +26,8 @@ from typing import Any
 
 ROOT = Path(__file__).parents[2]
 TOOLS = ROOT / ".tools"
-NUMPYS = ("1.26.0", "2.0.0")
-"""The oldest release that pyproject.toml allows, and an early NumPy 2. This environment has a recent one."""
+OLDEST_NUMPY, OLDEST_PYTHON = "2.1.0", "3.13"
+"""The oldest releases that pyproject.toml allows. This environment has recent ones."""
 MASKING = ("cryptography", "safetensors")
 """What masking an update needs besides NumPy."""
 COMPILER = "ziglang==0.17.1"
@@ -119,30 +119,22 @@ def steps_for_aarch64() -> bool:
 
 UNITS = """
 import json
-try:
-    from numpy._core import _multiarray_umath as m
-except ImportError:
-    from numpy.core import _multiarray_umath as m
+from numpy._core import _multiarray_umath as m
 print(json.dumps([unit for unit in m.__cpu_dispatch__ if m.__cpu_features__.get(unit)]))
 """
 """Vector units beyond the baseline that this NumPy uses on this processor."""
 
 
 def pythons() -> Iterator[tuple[str, str]]:
-    """Yield the name and interpreter of this environment, and of one environment per NumPy version."""
+    """Yield the name and interpreter of this environment, and of one with the oldest NumPy."""
+    from tools.pythons import find_python  # The other environments run this file without the checkout on their path.
+
     yield "this environment", sys.executable
-    for version in NUMPYS:
-        folder = TOOLS / f"numpy-{version}"
-        packages, installed = [f"numpy=={version}", *MASKING], folder / "installed"
-        if not installed.exists() or installed.read_text() != " ".join(packages):
-            subprocess.run([sys.executable, "-m", "venv", folder], check=True)
-            pip = [folder / "bin" / "python", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-            done = subprocess.run([*pip, "--only-binary", ":all:", *packages], check=False)
-            if done.returncode:
-                print(f"NumPy {version} cannot be had for this Python.")
-                continue
-            installed.write_text(" ".join(packages))
-        yield f"NumPy {version}", str(folder / "bin" / "python")
+    folder, uv = TOOLS / "oldest-numpy", (sys.executable, ROOT / "tools" / "uv")
+    subprocess.run([*uv, "venv", "--quiet", "--clear", "--python", find_python(OLDEST_PYTHON), folder], check=True)
+    packages = f"numpy=={OLDEST_NUMPY}", *MASKING
+    subprocess.run([*uv, "pip", "install", "--quiet", "--python", folder, *packages], check=True)
+    yield f"NumPy {OLDEST_NUMPY}", str(folder / "bin" / "python")
 
 
 # ---- code that runs in each environment

@@ -147,7 +147,7 @@ def test_the_sandbox_tests_pass_inside(podman, tmp_path):
     tests = site.folder / "data/checkout"
     subprocess.run(
         [sys.executable, ROOT / "tools/uv", "pip", "install", "--quiet", "--target", tests, "--constraints",
-         ROOT / "constraints.txt", "--python-version", "3.11", "--no-deps",
+         ROOT / "constraints.txt", "--python-version", "3.13", "--no-deps",
          "pytest", "pytest-trio", "pluggy", "iniconfig", "hypothesis"],
         check=True,
     )  # fmt: skip
