@@ -16,13 +16,12 @@ concurrency:
 
 jobs:
   check:
-    name: ${{ matrix.command }} (Python ${{ matrix.python }})
+    name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11"]
         command:
           - .ci/run demo
           - .ci/run test
@@ -35,9 +34,6 @@ jobs:
           - .ci/run interop
           - .ci/run migration-test
           - make lint-workflows dist
-        include:
-          - python: "3.13"
-            command: .ci/run test
     env:
       TORCH_INDEX_URL: https://download.pytorch.org/whl/cpu # The default build would fill the runner's disk.
     steps:
@@ -47,7 +43,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: actions/setup-go@v6
         id: go
         with:
@@ -56,14 +55,14 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: /tmp/cache
-          key: ${{ matrix.command }}-${{ matrix.python }}-${{ hashFiles('constraints.txt', '**/requirements.txt', '**/go.sum', '**/package-lock.json') }}
-          restore-keys: ${{ matrix.command }}-${{ matrix.python }}-
+          key: ${{ matrix.command }}-${{ hashFiles('.python-version', 'constraints.txt', '**/requirements.txt', '**/go.sum', '**/package-lock.json') }}
+          restore-keys: ${{ matrix.command }}-
       # tools/build_cache.py checks the inputs of each entry. This key only decides when the directory is saved again.
       - uses: actions/cache@v4
         with:
           path: /tmp/xdg-cache/swarmp2p-dev/builds
-          key: builds-${{ matrix.command }}-${{ matrix.python }}-${{ steps.go.outputs.go-version }}-${{ hashFiles('LICENSE', 'Makefile', 'constraints.txt', 'pyproject.toml', 'contracts/**', 'interop/kubo/*', 'tools/*', 'validator/**', matrix.command == '.ci/run types' && 'swarmp2p/**/*.py' || 'LICENSE') }}
-          restore-keys: builds-${{ matrix.command }}-${{ matrix.python }}-
+          key: builds-${{ matrix.command }}-${{ steps.go.outputs.go-version }}-${{ hashFiles('LICENSE', 'Makefile', 'constraints.txt', 'pyproject.toml', 'contracts/**', 'interop/kubo/*', 'tools/*', 'validator/**', matrix.command == '.ci/run types' && 'swarmp2p/**/*.py' || 'LICENSE') }}
+          restore-keys: builds-${{ matrix.command }}-
       - name: Allow the sandbox to create user namespaces
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # The targets install system packages and create network namespaces, so they run as root, in a copy that root owns.
@@ -92,23 +91,23 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: |
-            3.11
-            3.12
             3.13
+            3.14
+            3.15
       - uses: actions/setup-go@v6
         with:
           go-version: "1.27"
           cache-dependency-path: validator/go.sum
-      - run: make demo
       - if: runner.os == 'macOS'
-        run: brew install gmp
+        run: brew install gmp pkgconf secp256k1
       - if: runner.os == 'Linux'
-        run: sudo tools/system-packages gmp
+        run: sudo tools/system-packages gmp && sudo tools/system-packages secp256k1
+      - run: make demo PYTHON=python3.14
       - run: make dist ARGS=--this-platform
       - name: Install with plain pip, from wheels alone
         run: |
           wheel=$(echo dist/*/swarmp2p-*.whl)
-          python3 -m venv /tmp/app
+          python3.15 -m venv /tmp/app
           /tmp/app/bin/pip install torch --index-url https://download.pytorch.org/whl/cpu
           /tmp/app/bin/pip install --only-binary :all: --find-links "$(dirname "$wheel")" "${wheel}[demo,torch]"
           /tmp/app/bin/pip check
