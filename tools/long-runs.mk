@@ -290,7 +290,7 @@ accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## Test installation without a comp
 	$(BIN)/python -m pytest -rP -n $(CORES) --dist loadfile -o faulthandler_timeout=3600 \
 		$(or $(ARGS),-m "not serial and not long" interop/acceptance/deploy/accept_*.py)
 
-accept-packaging: $(VENV) ## Build a release, install the wheel, the sdist and a Git URL on Python 3.11 and 3.13, and test the dependencies' lower bounds
+accept-packaging: $(VENV) ## Build a release, install the wheel, the sdist and a Git URL on Python 3.13 and 3.15, and test the dependencies' lower bounds
 	@tools/system-packages go 27
 	@tools/system-packages bubblewrap
 	@tools/system-packages gmp

@@ -17,7 +17,7 @@ from tools.pythons import find_python
 pytestmark = pytest.mark.packaging
 
 OWN_CASE = f"wheel-{sys.version_info.major}.{sys.version_info.minor}"
-CASES = {f"{kind}-{python}" for kind in ("wheel", "sdist", "git") for python in ("3.11", "3.13")}
+CASES = {f"{kind}-{python}" for kind in ("wheel", "sdist", "git") for python in ("3.13", "3.15")}
 
 
 @pytest.fixture(scope="module")
@@ -46,6 +46,7 @@ def installed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathF
         (wheel,) = request.getfixturevalue("built").glob("*.whl")
         source = str(wheel)
     install = ("pip", "install", "--quiet", "--constraints", CONSTRAINTS, "--python", programs / "python")
+    done(*UV, *install, "coincurve", folder=CHECKOUT)  # Its build needs the settings in pyproject.toml.
     # The README passes the override. Without it, the hint for a missing extra uses pip, which one case has to test.
     overrides = () if request.param == OWN_CASE else ("--overrides", CHECKOUT / "swarmp2p" / "overrides.txt")
     # The guide compiles all bytecode. That takes longer than the test, so the case in CI compiles only what it imports.
@@ -76,7 +77,7 @@ def test_source_distribution_has_no_tests(built: Path) -> None:
 
 
 def test_wheel_has_every_file_of_the_package_and_the_c_extensions(built: Path) -> None:
-    (wheel,) = built.glob(f"swarmp2p-{__version__}-cp311-abi3-*.whl")
+    (wheel,) = built.glob(f"swarmp2p-{__version__}-cp313-abi3-*.whl")
     sources = done("git", "ls-files", "--cached", "--others", "--exclude-standard", "swarmp2p", folder=CHECKOUT).split()
     extensions = [name.removesuffix(".c") + ".abi3.so" for name in sources if name.endswith(".c")]
     with zipfile.ZipFile(wheel) as archive:

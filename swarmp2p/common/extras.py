@@ -45,7 +45,7 @@ def _installer() -> list[str]:
 
 
 def _uses_overrides() -> bool:
-    """Return whether swarmp2p was installed without a compiler. pip would then try to compile an older fastecdsa."""
+    """Return whether uv installed swarmp2p with the overrides. pip would then try to compile an older fastecdsa."""
     try:
         return not metadata.version("fastecdsa").startswith("2.")
     except metadata.PackageNotFoundError:

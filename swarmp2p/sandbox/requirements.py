@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Callable
 from contextlib import suppress
 from glob import glob
@@ -26,7 +27,7 @@ from swarmp2p.sandbox.launch_plan import COMPUTE_GPU_DEVICES, NVIDIA_DRIVER_PROC
 from swarmp2p.sandbox.untrusted_output import sanitize_line
 
 REQUIREMENTS_FILE, CPU_REQUIREMENTS_FILE = "requirements.txt", "requirements-cpu.txt"
-PIN_REQUIREMENTS_COMMAND = "uv pip compile --universal --python-version 3.11 --generate-hashes"
+PIN_REQUIREMENTS_COMMAND = "uv pip compile --universal --python-version 3.13 --generate-hashes"
 """The command that generates a requirements file with the versions and hashes that a script must name."""
 _REQUIREMENT_PATTERN = re.compile(
     r"(?P<pin>[A-Za-z0-9][\w.-]*(\[[\w.,-]+\])?==[\w.+!]+)\s*(;[\w\s.'\"<>=!()~*]+?)?(\s+--hash=sha256:[0-9a-f]{64})+",
@@ -108,9 +109,8 @@ def _install_pinned_packages(lines: str, name: str, folder: Path) -> None:
     requirements_file.write_text(lines)
     pip = [sys.executable, "-P", "-m", "pip", "install", "--disable-pip-version-check"]
     variables = environment_without_node_secrets()
-    hint = (
-        "Check that pip can reach your organization's package index, and that the index has wheels for this platform."
-    )
+    wheels = f"wheels for this platform and Python {sysconfig.get_python_version()}"
+    hint = f"Check that pip can reach your organization's package index, and that the index has {wheels}."
     if find_spec("pip") is None:  # Environments that uv creates have no pip.
         # uv reads the uv.toml of its working directory, which could be the founder's.
         pip = [
@@ -124,10 +124,7 @@ def _install_pinned_packages(lines: str, name: str, folder: Path) -> None:
         ]
         options, variables = _pip_index_settings_for_uv()
         pip += options
-        hint = (
-            "Set your organization's package index in UV_DEFAULT_INDEX or uv.toml, and check that the index has "
-            "wheels for this platform."
-        )
+        hint = f"Set your organization's package index in UV_DEFAULT_INDEX or uv.toml, and check that it has {wheels}."
     strict_options = [
         "--quiet",
         "--require-hashes",

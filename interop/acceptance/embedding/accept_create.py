@@ -45,18 +45,8 @@ def installed_python(tmp_path_factory):
     done(*UV, "build", "--out-dir", folder, CHECKOUT, folder=folder)
     done(*UV, "venv", "--quiet", "--python", sys.executable, folder / "environment", folder=folder)
     (wheel,) = folder.glob("*.whl")
-    versions = "--constraints", CONSTRAINTS, "--overrides", CHECKOUT / "swarmp2p/overrides.txt"
-    done(
-        *UV,
-        "pip",
-        "install",
-        "--quiet",
-        "--python",
-        python,
-        *versions,
-        f"swarmp2p[demo,torch] @ {wheel}",
-        folder=folder,
-    )
+    options = "--quiet", "--python", python, "--constraints", CONSTRAINTS
+    done(*UV, "pip", "install", *options, f"swarmp2p[demo,torch] @ {wheel}", folder=CHECKOUT)  # with its [tool.uv]
     return python
 
 

@@ -32,7 +32,7 @@ def install_lowest(tmp_path):
 
     def install(*extras):
         pins, python = tmp_path / "lowest.txt", f"--python={programs / 'python'}"
-        done(*UV, "venv", "--quiet", "--python", find_python("3.11"), programs.parent, folder=tmp_path)
+        done(*UV, "venv", "--quiet", "--python", find_python("3.13"), programs.parent, folder=tmp_path)
         options = "--resolution=lowest-direct", "--no-annotate", *(f"--extra={extra}" for extra in extras)
         print(done(*UV, "pip", "compile", python, "pyproject.toml", *options, "--output-file", pins, folder=CHECKOUT))
         done(*UV, "pip", "install", python, "--requirements", pins, ".", *TEST_TOOLS, folder=CHECKOUT)

@@ -3,7 +3,6 @@
 import re
 import shlex
 import subprocess
-import sys
 from contextlib import ExitStack
 
 import pytest
@@ -12,10 +11,11 @@ import tomlkit
 from interop.acceptance.embedding.hosts import firewalled_sites
 from interop.manual.packages_support import CHECKOUT, CONSTRAINTS, ENVIRONMENT, OURS, UV, done
 from tests.reader.blocks import blocks_of
+from tools.pythons import find_python
 
 pytestmark = pytest.mark.packaging
 
-_, _, WITH_PIP, UV_SETTINGS, UV_ADD, *_ = (block.body for block in blocks_of(CHECKOUT / "docs/install.md"))
+_, UV_SETTINGS, UV_ADD, _, _, WITH_PIP, *_ = (block.body for block in blocks_of(CHECKOUT / "docs/install.md"))
 _, PIP_INSTALL = WITH_PIP.splitlines()  # The first line installs system packages.
 (EXAMPLE,) = (block.body for block in blocks_of(CHECKOUT / "README.md") if block.language == "python")
 APP_DEPENDENCIES = "--quiet", "--constraints", CONSTRAINTS, "torch", "scikit-learn"
@@ -38,26 +38,31 @@ def run_line(line, app, **variables):
     subprocess.run(["bash", "-ec", line], cwd=app, env=environment, check=True)
 
 
-def install_with_uv(app, source):
-    done(*UV, "init", "--python", sys.executable, "--vcs", "none", folder=app)
+def install_with_uv(app, source, python="3.15", **variables):
+    done(*UV, "init", "--python", find_python(python), "--vcs", "none", folder=app)
     project = tomlkit.parse((app / "pyproject.toml").read_text())
     for name, settings in tomlkit.parse(UV_SETTINGS).items():
         project.setdefault(name, {}).update(settings)
     (app / "pyproject.toml").write_text(tomlkit.dumps(project))
     uv_with_index_of_pip = f'uv() {{ {shlex.join(map(str, UV))} "$@"; }}\n'
-    run_line(uv_with_index_of_pip + UV_ADD.replace("SOURCE", source), app, CC="false")
+    variables["UV_PYTHON"] = find_python(python)
+    run_line(uv_with_index_of_pip + UV_ADD.replace("SOURCE", source), app, **variables)
     assert re.search(r'name = "fastecdsa"\nversion = "4\.', (app / "uv.lock").read_text())
     done(*UV, "add", *APP_DEPENDENCIES, folder=app)
 
 
+def install_without_a_compiler(app, source):
+    install_with_uv(app, source, "3.13", CC="false")
+
+
 def install_with_pip(app, source):
-    done(sys.executable, "-m", "venv", ".venv", folder=app)
+    done(*UV, "venv", "--seed", "--python", find_python("3.13"), folder=app)
     run_line(". .venv/bin/activate\n" + PIP_INSTALL.replace("SOURCE", source), app)
     done(".venv/bin/pip", "check", folder=app)
     done(*UV, "pip", "install", "--python", ".venv/bin/python", *APP_DEPENDENCIES, folder=app)
 
 
-@pytest.mark.parametrize("install", [install_with_uv, install_with_pip], ids=["uv", "pip"])
+@pytest.mark.parametrize("install", [install_with_uv, install_without_a_compiler, install_with_pip])
 def test_a_new_app_runs_the_readme_example(install, source, tmp_path):
     (app := tmp_path / "app").mkdir()
     install(app, source)

@@ -34,8 +34,8 @@ def python(tmp_path_factory):
     done(*UV, "build", "--wheel", "--out-dir", folder, CHECKOUT, folder=folder)
     done(*UV, "venv", "--python", sys.executable, "environment", folder=folder)
     install = (*UV, "pip", "install", "--compile-bytecode", "--python", folder / "environment")
-    overrides = ("--constraints", CONSTRAINTS, "--overrides", CHECKOUT / "swarmp2p/overrides.txt")
-    done(*install, *overrides, f"{next(folder.glob('*.whl'))}[chain]", folder=folder)
+    (wheel,) = folder.glob("*.whl")
+    done(*install, "--constraints", CONSTRAINTS, f"{wheel}[chain]", folder=CHECKOUT)  # with its [tool.uv]
     done(*install, "--no-index", "--find-links", CHECKOUT / "dist", "swarmp2p-validator", folder=folder)
     return str(folder / "environment/bin/python")
 
