@@ -88,8 +88,8 @@ $(KUBO): tools/kubo interop/kubo/go.mod interop/kubo/go.sum
 	@tools/kubo
 	@touch $@
 
-# The packages' install scripts would download binaries for transports that are not used. The only peer dependency is React
-# Native, which Node.js does not need.
+# The packages' install scripts would download binaries for transports that are not used. package.json lists the peer
+# dependencies that Node.js needs, which leaves out React Native.
 $(JAVASCRIPT): interop/package.json interop/package-lock.json
 	@tools/system-packages node
 	cd interop && npm ci --ignore-scripts --no-audit --no-fund --omit=peer --loglevel=error

@@ -37,6 +37,7 @@ async def test_proxy_tunnels_only_authenticated_requests_to_known_hosts_and_one_
     tls, trust = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context(cafile=authority)
     tls.load_cert_chain(server)
     trust.check_hostname = False  # The certificate is for localhost.
+    trust.verify_flags &= ~ssl.VERIFY_X509_STRICT
     with node_proxy.proxy(lambda path, authorization, body: (200, {}, body * 50_000), tls) as port:
         async with proxy_to(port) as listener:
             at = f"http://{HERE}:{listener.socket.getsockname()[1]}"

@@ -6,6 +6,7 @@ The peer starts it as `python -m swarmp2p.sandbox.runner`.
 import atexit
 import errno
 import logging
+import multiprocessing
 import os
 import runpy
 import shutil
@@ -67,6 +68,7 @@ def _run_script(context: TrainingScriptContext) -> None:
         _process_pth_files(settings["packages"])
     logging.basicConfig(format="%(levelname)s: %(message)s")
     provide_signed_script_names()
+    _fork_workers_by_default()
     sys.argv = [str(script)]
     sys.path.insert(0, str(script.parent))
     try:
@@ -175,6 +177,15 @@ def _explain_resource_limit_error(
 
 def _is_error_raised_by_process_fork(error: BaseException) -> bool:
     return any("fork" in (frame.line or "") for frame in traceback.extract_tb(error.__traceback__)[-1:])
+
+
+def _fork_workers_by_default() -> None:
+    """Let the script start workers, such as a `DataLoader`'s, in the same way with each site's version of Python.
+
+    From Python 3.14 on, a worker would run the script again. `set_start_method` would keep the script from choosing.
+    """
+    if sys.platform == "linux":
+        vars(multiprocessing.context._default_context)["_default_context"] = multiprocessing.get_context("fork")
 
 
 def _process_pth_files(packages: str) -> None:

@@ -17,7 +17,7 @@ from multiprocessing import forkserver
 from pathlib import Path
 from typing import Any
 
-from interop.support.fork_server.program import ForkedProgram, PythonCommand
+from interop.support.fork_server.program import AUTH_KEY, ForkedProgram, PythonCommand
 
 ROOT = Path(__file__).parents[3]
 REAL_POPEN = subprocess.Popen
@@ -35,6 +35,7 @@ class ForkServer(forkserver.ForkServer):
 
     def __init__(self, environment: Mapping[str, str], process_group: int, *, light: bool = False) -> None:
         super().__init__()
+        self._forkserver_authkey = AUTH_KEY
         self._options = ["--light"] if light else []
         self.environment = dict(environment)
         self.process_group = process_group

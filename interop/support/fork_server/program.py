@@ -22,6 +22,8 @@ OWN_PACKAGES = ("swarmp2p", "examples", "interop", "tests")
 WITH_HOSTS_FILE = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" /etc/hosts; exec "$@"']
 """The command prefix that gives a program its own /etc/hosts. The path of that file follows it."""
 CLONE_NEWNS = 0x20000
+AUTH_KEY = bytes(32)
+"""The key that `multiprocessing` insists on. It need not be secret, because the socket is in a private directory."""
 
 
 @dataclass(frozen=True)

@@ -5,12 +5,14 @@ The arguments are its listening socket, a pipe whose end stops it, and optionall
 
 import gc
 import importlib
+import os
 import sys
 from contextlib import suppress
 from multiprocessing import forkserver
 from pathlib import Path
 
 import swarmp2p
+from interop.support.fork_server.program import AUTH_KEY
 from swarmp2p.cli.lazy_imports import install_lazy_modules
 
 PRELOADED_PACKAGES = (
@@ -52,7 +54,10 @@ def main() -> None:
     gc.freeze()  # A collection in a fork would copy every page that it visits.
     gc.enable()
     del sys.path[0]  # The repository, which `python -m` has added.
-    forkserver.main(listener, alive, [])
+    key_reader, key_writer = os.pipe()
+    os.write(key_writer, AUTH_KEY)
+    os.close(key_writer)
+    forkserver.main(listener, alive, [], authkey_r=key_reader)
 
 
 if __name__ == "__main__":
