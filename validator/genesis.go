@@ -31,13 +31,26 @@ type genesis struct {
 
 func (g genesis) id() []byte { return crypto.Keccak256(g.founder[:], g.key[:]) }
 
+// systemContracts lists the contracts by name, because go-ethereum adds to its own list with each planned upgrade.
+func systemContracts() types.GenesisAlloc {
+	known, alloc := core.SystemContractAllocs(), types.GenesisAlloc{}
+	for _, address := range []common.Address{
+		params.BeaconRootsAddress, params.HistoryStorageAddress, params.WithdrawalQueueAddress,
+		params.ConsolidationQueueAddress, params.BuilderDepositAddress, params.BuilderExitAddress,
+		params.DeterministicFactoryAddress,
+	} {
+		alloc[address] = known[address]
+	}
+	return alloc
+}
+
 func (g genesis) ethereum() *core.Genesis {
 	var contract struct {
 		Bytecode     hexutil.Bytes
 		DeployedSize int `json:"deployed_size"`
 	}
 	check(json.Unmarshal(compiledContract, &contract))
-	alloc, zero, always := core.SystemContractAllocs(), new(big.Int), new(uint64)
+	alloc, zero, always := systemContracts(), new(big.Int), new(uint64)
 	alloc[contractAddress] = types.Account{
 		Code:    contract.Bytecode[len(contract.Bytecode)-contract.DeployedSize:], // It has no constructor.
 		Storage: founderStorage(g.founder, g.key),
