@@ -124,7 +124,7 @@ def audit_command(
         else:
             # Imported here because its client is slow to import.
             from swarmp2p.dataplane.content.kubo import read_ipfs_auth
-            from swarmp2p.dataplane.content.read_only_store import KuboStoreReader
+            from swarmp2p.dataplane.content.kubo_reader import KuboStoreReader
 
             archive = KuboStoreReader(content, ipfs, auth=read_ipfs_auth())
         terms = source.manifest

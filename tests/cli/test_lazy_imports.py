@@ -14,14 +14,21 @@ PROGRAM = """
 import sys
 from swarmp2p.cli.lazy_imports import install_lazy_modules
 install_lazy_modules()
-import swarmp2p.peer.startup
-assert not {"zeroconf", "requests", "rich"} & sys.modules.keys()
+import swarmp2p.peer.swarm_peer
+assert not {"zeroconf", "requests", "rich", "pydantic"} & sys.modules.keys()
 
 from libp2p.host.basic_host import compute_b36_peer_id
 from libp2p.peer.id import ID
 from swarmp2p.common.identity import Key
 assert compute_b36_peer_id(ID.from_base58(Key.generate().peer_id)).startswith("k")
 assert "requests" in sys.modules
+
+import web3
+from eth_account.datastructures import SignedSetCodeAuthorization
+from eth_utils import CamelModel
+authorization = web3.Account.create().sign_authorization({"chainId": 1, "address": "0x" + "11" * 20, "nonce": 0})
+assert isinstance(authorization, SignedSetCodeAuthorization) and isinstance(authorization, CamelModel)
+assert authorization.model_dump(by_alias=True)["chainId"] == 1
 """
 
 

@@ -10,8 +10,8 @@ import pytest
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content import kubo
 from swarmp2p.dataplane.content.kubo import KuboStore
+from swarmp2p.dataplane.content.kubo_reader import KuboStoreReader
 from swarmp2p.dataplane.content.partial_files import HashedChunkRange, StoredFileMetadata
-from swarmp2p.dataplane.content.read_only_store import KuboStoreReader
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, Hashed, cid_text, hash_bytes, slice_digest
 from swarmp2p.testing.content_checks import check_content_store
 from tests.dataplane.content.fake_kubo import FakeKubo, check_kubo, fake_kubo
