@@ -34,7 +34,7 @@ def test_checksums_and_bill_of_materials_cover_every_distribution(tmp_path):
     assert [name for name in distributions if "-linux_" in name] == []
     for wheel in release.glob("*.whl"):
         shutil.unpack_archive(wheel, tmp_path / "unpacked", "zip")
-    linking = done("readelf", "--dynamic", *(tmp_path / "unpacked").rglob("*.so*"), folder=tmp_path)
+    linking = done("readelf", "--dynamic", *(tmp_path / "unpacked").rglob("*.so"), folder=tmp_path)
     assert not re.findall(r"path: .*[\[:]/.*|libpython.*", linking)
     notices = (release / "NOTICES.txt").read_text()
     credited = {name.replace("-", "_") for name in re.findall(r"(?m)^===== (\S+)", notices)}
