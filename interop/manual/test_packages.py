@@ -46,7 +46,8 @@ def installed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathF
         (wheel,) = request.getfixturevalue("built").glob("*.whl")
         source = str(wheel)
     install = ("pip", "install", "--quiet", "--constraints", CONSTRAINTS, "--python", programs / "python")
-    done(*UV, *install, "coincurve", folder=CHECKOUT)  # Its build needs the settings in pyproject.toml.
+    # The build of coincurve needs the settings in pyproject.toml. uv applies those for cffi only if it installs cffi too.
+    done(*UV, *install, "coincurve", "cffi", folder=CHECKOUT)
     # The README passes the override. Without it, the hint for a missing extra uses pip, which one case has to test.
     overrides = () if request.param == OWN_CASE else ("--overrides", CHECKOUT / "swarmp2p" / "overrides.txt")
     # The guide compiles all bytecode. That takes longer than the test, so the case in CI compiles only what it imports.
