@@ -164,7 +164,8 @@ def watch_members_scores(history: History) -> None:
 
 def measure_codec(task: Task, seeds: range, reference: float, **settings: Any) -> dict[str, Any]:
     """Train only the swarm, with the codec `settings["wire"]`, and compare its mean metric with `reference`."""
-    results = measure(task, seeds, **settings | {"compare": False})
+    settings["compare"] = False
+    results = measure(task, seeds, **settings)
     bound = reference - (MAX_TOPK_LOSS if settings["wire"] == "topk" else MAX_CODEC_LOSS)
     return results | {"bound": bound, "kept": results["swarm"] >= bound}
 
@@ -217,7 +218,8 @@ def main() -> int:
     for name in options.task or TASKS:
         task = TASKS[name]
         result = results[name] = add_row(name, measure(task, seeds, **settings))
-        validated = measure(task, seeds, **settings | {"compare": False, "validate": True})
+        with_validation: dict[str, Any] = settings | {"compare": False, "validate": True}
+        validated = measure(task, seeds, **with_validation)
         result["validated"] = add_row("  with validation", validated)
         if other_codec != "none":
             beside = measure_codec(task, seeds, result["swarm"], **settings | {"wire": other_codec})

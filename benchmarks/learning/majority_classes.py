@@ -31,7 +31,7 @@ CLASSES = 10
 def assign_majority_classes(members: int) -> list[list[int]]:
     """Assign three or four classes to each member, covering all classes as evenly as possible."""
     sizes = [3 + member % 2 for member in range(members)]
-    ends = np.cumsum(sizes)
+    ends = np.cumsum(sizes).tolist()
     return [[(end - back) % CLASSES for back in range(size, 0, -1)] for end, size in zip(ends, sizes, strict=True)]
 
 

@@ -214,7 +214,7 @@ class SwarmScaler:
                 f"The table has {table.shape[1]} columns, but the scaler expects {self._mean.size}.",
                 "Pass the same columns that the scaler was created with.",
             )
-        scaled = (table - self.mean_) / self.scale_
+        scaled: FloatArray = (table - self.mean_) / self.scale_
         if self.robust:
             scaled = scaled.clip(-MAX_STANDARD_SCORE, MAX_STANDARD_SCORE)
         if self.fill_missing:

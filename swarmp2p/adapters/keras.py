@@ -386,7 +386,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         self._method = require_general_method(method, "Keras")
         self._access = SwarmAccess(manifest, options)
         known = accepted_callback_keyword_names(type(self), TrainingLoop)
-        self._options = {"on_train_end": "stop"} | translate_hpe_arguments(
+        self._options: dict[str, Any] = {"on_train_end": "stop"} | translate_hpe_arguments(
             options,
             known,
             self._access.terms,

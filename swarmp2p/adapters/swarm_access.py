@@ -102,8 +102,8 @@ class SwarmAccess:
         from swarmp2p.peer import BlockingSwarmPeer  # This imports libp2p, which a sandboxed script cannot do.
 
         if self._ticket is not None:
-            joining = {"approve": self._approve, "experiment": self._experiment}
-            return BlockingSwarmPeer.join(self._ticket, **options | joining)
+            options |= {"approve": self._approve, "experiment": self._experiment}
+            return BlockingSwarmPeer.join(self._ticket, **options)
         options.pop("allow_validator", None)  # One script serves all members, and a founder has its seat anyway.
         if settings := self.create_with_defaults(members=1 + len(self._create.get("invite", ()))):
             del settings["invite"]

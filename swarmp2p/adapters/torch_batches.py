@@ -5,7 +5,7 @@ import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sized
 from itertools import chain, islice
-from typing import Any
+from typing import Any, cast
 
 from torch.utils.data import (
     BatchSampler,
@@ -104,6 +104,7 @@ class _ResizableEpochs:
         """Draw the shuffles of the earlier epochs without loading data, and return the rest of the interrupted one."""
         loader = self._loader
         epochs, offset = locate_batch(earlier_batches, len(loader), self._size)
+        sampling: dict[str, Any]
         if loader.batch_sampler is None:
             sampling = {"sampler": loader.sampler, "batch_size": None}
         else:
@@ -143,7 +144,7 @@ class _ResizableEpochs:
         """Return the batches of a whole epoch, or only those after the sampler's first `first_row` draws."""
         loader = self._loader
         if not first_row:
-            return iter(loader)
+            return cast(Iterator[Any], iter(loader))
         loader.batch_sampler.sampler = islice(self._sampler, first_row, None)
         try:
             batches = iter(loader)

@@ -99,7 +99,7 @@ class BaseTrainerSwarmCallback:
                 "Use your own training loop with SwarmCallback(…, privacy=PrivacyBudget(…)). "
                 "See docs/guides/training/pytorch.md.",
             )
-        self._options = {"on_train_end": "stop"} | translate_hpe_arguments(
+        self._options: dict[str, Any] = {"on_train_end": "stop"} | translate_hpe_arguments(
             options, accepted_callback_keyword_names(type(self), TrainingLoop), self._access.terms
         )
         if metric is not None and options.get("evaluate") is not None:

@@ -115,7 +115,7 @@ class StatusReport:
         members = [
             each | {"status": "observer"} if each["address"] in observers else each for each in status["members"]
         ]
-        lines = [
+        parts = [
             *status["unreached"],
             *(self.health.describe() if self.health else ()),
             self._job,
@@ -128,7 +128,7 @@ class StatusReport:
             describe_version_differences(status["versions"], self._peer.get("address")),
             _describe_spent_privacy(status["privacy"]),
         ]
-        lines = [line for line in lines if line]
+        lines = [part for part in parts if part]
         for address, name in self._names.items():
             lines = [line.replace(f"0x{address.hex()}", f"0x{address.hex()} ({name})") for line in lines]
         return lines

@@ -6,17 +6,14 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import TypeVarTuple
 
 import trio
-
-ArgumentsT = TypeVarTuple("ArgumentsT")
 
 BLOCKED_LOOP_TIMEOUT = 1.0
 """Seconds for which the event loop must have left a Ctrl-C unhandled before another one interrupts the blocking code."""
 
 
-def run_with_safe_interrupts[ResultT](
+def run_with_safe_interrupts[*ArgumentsT, ResultT](
     function: Callable[[*ArgumentsT], Awaitable[ResultT]], *args: *ArgumentsT
 ) -> ResultT:
     """Call `trio.run`, but let Ctrl-C raise `KeyboardInterrupt` only at a checkpoint of the main task.

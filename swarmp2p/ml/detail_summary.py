@@ -111,7 +111,7 @@ class _DetailSummary:
     def _calibration_row(self, sites: Sites, *, with_curves: bool) -> JsonRow:
         parts = [site.details.risks for site in sites if site.details.risks is not None]
         totals: CalibrationTotals = reduce(add, (part.calibration for part in parts))
-        row = self._label(sites) | {
+        row: JsonRow = self._label(sites) | {
             "cases": sum(totals.cases),
             "events": sum(totals.events),
             "expected": self._round(sum(totals.risks)),

@@ -149,7 +149,7 @@ def _read_layout(metadata: Mapping[str, str]) -> PretrainedLayout:
             "layers are inside such a model, and if a release after 0.4.0 wrote it.",
             MANUAL_EXPORT_HINT,
         )
-    stored = {"transformers": ""} | parse_json_object(metadata[PRETRAINED_METADATA_KEY])
+    stored: dict[str, Any] = {"transformers": ""} | parse_json_object(metadata[PRETRAINED_METADATA_KEY])
     types: dict[str, Any] = {field.name: get_origin(field.type) or field.type for field in fields(PretrainedLayout)}
     if (
         stored.get("version") != LAYOUT_VERSION

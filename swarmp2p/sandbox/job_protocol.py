@@ -52,7 +52,8 @@ def installation_fingerprint() -> str:
 
 def encode_config(config: ScriptRunConfig) -> JsonIpcMessage:
     """Convert a script's configuration to JSON values, without its callbacks."""
-    values = {field.name: getattr(config, field.name) for field in fields(config)} | {"folder": str(config.folder.path)}
+    values = {field.name: getattr(config, field.name) for field in fields(config)}
+    values["folder"] = str(config.folder.path)
     values |= {name: values[name] and str(values[name].absolute()) for name in _PATH_FIELDS}
     return {name: value for name, value in values.items() if name not in _NODE_ONLY_FIELDS}
 
@@ -60,7 +61,8 @@ def encode_config(config: ScriptRunConfig) -> JsonIpcMessage:
 def decode_config(values: JsonIpcMessage, warn: Callable[[str], None]) -> ScriptRunConfig:
     """Restore a configuration from the result of `encode_config`."""
     paths: dict[str, Any] = {name: values[name] and Path(values[name]) for name in _PATH_FIELDS}
-    return ScriptRunConfig(**values | paths | {"folder": ProjectDir(Path(values["folder"])), "warn": warn})
+    arguments: dict[str, Any] = values | paths | {"folder": ProjectDir(Path(values["folder"])), "warn": warn}
+    return ScriptRunConfig(**arguments)
 
 
 class FramedStreams:

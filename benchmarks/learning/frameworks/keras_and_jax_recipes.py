@@ -135,7 +135,7 @@ class FlaxLinen(FlaxNnx):
     def make_module(self, *, trains: bool) -> Any:
         from flax import linen
 
-        hidden = [
+        hidden: list[Any] = [
             linen.BatchNorm(use_running_average=not trains),
             linen.relu,
             linen.Dropout(DROPOUT, deterministic=not trains),

@@ -101,7 +101,7 @@ class TableModel(SklearnNetwork):
         return self.model
 
     def load(self, export: Path) -> None:
-        from swarmp2p.adapters.boosting import BoostedModel
+        from swarmp2p.adapters.boosted_model import BoostedModel
 
         self.model = BoostedModel.load(export)
 

@@ -139,7 +139,8 @@ class Distributed(Wrapped):
     def wrap(self, model: Any, optimizer: Any) -> tuple[Any, Any]:
         from torch import distributed, nn
 
-        distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
+        store = distributed.HashStore()  # type: ignore[attr-defined]  # torch does not declare this export.
+        distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
         return nn.parallel.DistributedDataParallel(model), optimizer
 
 
@@ -223,6 +224,7 @@ class Transformers(PyTorch):
         transformers.logging.disable_progress_bar()
         transformers.set_seed(self.seed)
         common: dict[str, Any] = {"num_labels": self.task.outputs}
+        sizes: dict[str, Any]
         if self.task.has_state:
             sizes = {"num_channels": COLUMNS, "embedding_size": HIDDEN, "hidden_sizes": [HIDDEN], "depths": [1]}
             return transformers.ResNetForImageClassification(transformers.ResNetConfig(**sizes | common))

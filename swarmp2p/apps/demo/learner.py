@@ -38,7 +38,8 @@ def first_weights(hidden: int, seed: int) -> dict[str, NDArray[np.float32]]:
     rng = np.random.default_rng(seed)
 
     def uniform(inputs: int, *shape: int) -> NDArray[np.float32]:
-        return ((2 * rng.random(shape, np.float32) - 1) / np.float32(inputs**0.5)).astype(np.float32, copy=False)
+        weights: NDArray[np.float32] = (2 * rng.random(shape, np.float32) - 1) / np.float32(inputs**0.5)
+        return weights.astype(np.float32, copy=False)
 
     return {
         "0.weight": uniform(64, hidden, 64),

@@ -21,7 +21,7 @@ from swarmp2p.core.config import LATEST_CONTRACT_VERSION, Config
 from swarmp2p.core.errors import ConfigError, WrongChain
 from swarmp2p.core.types import Address, Phase, Status, StopReason
 
-_BUILTIN_SOLIDITY_ERROR_ABIS = (
+_BUILTIN_SOLIDITY_ERROR_ABIS: Sequence[Any] = (
     {"type": "error", "name": "Error", "inputs": [{"type": "string"}]},
     {"type": "error", "name": "Panic", "inputs": [{"type": "uint256"}]},
 )

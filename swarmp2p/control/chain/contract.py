@@ -473,7 +473,8 @@ class SwarmContract(ContractClient):
             The member. An account that never enrolled has status `NONE` and membership term number 0.
         """
         fields = await self._read_fields("memberOf", account)
-        return Member(**fields | {"status": Status(fields["status"])})
+        fields = fields | {"status": Status(fields["status"])}
+        return Member(**fields)
 
     async def owner_of(self, key: Address) -> Address:
         """Look up the member account (the owner) on whose behalf a node's current or former signing key (a node key)

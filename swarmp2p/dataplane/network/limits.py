@@ -5,6 +5,7 @@ Like `libp2p_patches`, this module replaces private parts of py-libp2p 0.8.1.
 
 import logging
 import math
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import swarmp2p.common.name_servers  # noqa: F401
@@ -74,13 +75,12 @@ def limit_inbound_handshakes(upgrader: Any, gate: ConnectionGate) -> None:
     Otherwise, strangers could occupy all inbound slots. Remove this patch when py-libp2p can limit pending handshakes
     by source, and exempt members from its rate limit.
     """
-    upgrade, pending = upgrader.upgrade_security, UnauthenticatedConnectionLimiter(MAX_PENDING_HANDSHAKES)
+    upgrade: Callable[[Any, bool, ID | None], Awaitable[ISecureConn]] = upgrader.upgrade_security
+    pending = UnauthenticatedConnectionLimiter(MAX_PENDING_HANDSHAKES)
 
     async def upgrade_security(raw_conn: Any, is_initiator: bool, peer_id: ID | None = None) -> ISecureConn:
-        secured: ISecureConn
         if is_initiator:
-            secured = await upgrade(raw_conn, is_initiator, peer_id)
-            return secured
+            return await upgrade(raw_conn, is_initiator, peer_id)
         stream = raw_conn.stream.stream
         is_tcp = isinstance(stream, trio.SocketStream)  # A connection inside TLS was counted when it arrived.
         source = get_remote_ip_for_rate_limiting(stream.socket) if is_tcp else stream.source
@@ -124,18 +124,16 @@ class _ResourceLimitedConnectionReader:
 
     def __init__(self, muxed: Any, gate: ConnectionGate) -> None:
         self._muxed, self._gate = muxed, gate
-        self._read = muxed.secured_conn.read
+        self._read: Callable[[int | None], Awaitable[bytes]] = muxed.secured_conn.read
         self._rate = RateLimiter(NON_MEMBER_READ_RATE, NON_MEMBER_READ_BURST)
         self._exceeded = ""
 
     async def read(self, n: int | None = None) -> bytes:
         gate, peer_id = self._gate, self._muxed.peer_id
         is_member = gate.is_member(peer_id)
-        data: bytes
         # Until the member list is known, any node may count as a member, but it gets no more memory than a visitor.
         if not self._exceeded and (peer_id in gate.guests or (is_member and gate.members is not None)):
-            data = await self._read(n)
-            return data
+            return await self._read(n)
         if len(self._muxed.streams) > MAX_NON_MEMBER_STREAMS:
             self._exceeded = f"{MAX_NON_MEMBER_STREAMS} streams"
         elif sum(map(len, self._muxed.stream_buffers.values())) + (n or 0) > MAX_NON_MEMBER_BUFFER_BYTES:
@@ -145,8 +143,7 @@ class _ResourceLimitedConnectionReader:
                 await self._rate.wait()
             timeout = math.inf if is_member else timeouts.scale_for_latency(NON_MEMBER_IDLE_TIMEOUT)
             with trio.move_on_after(timeout):
-                data = await self._read(n)
-                return data
+                return await self._read(n)
             self._exceeded = f"{timeout:g} seconds of inactivity"
         _log.info("Closed the connection to peer %s because it exceeded the limit of %s", peer_id, self._exceeded)
         raise ConnectionError(f"the connection was closed because it exceeded the limit of {self._exceeded}")

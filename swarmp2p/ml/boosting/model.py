@@ -206,7 +206,7 @@ class ScoredRows:
             columns = self._format.split_columns(tree)
             used = np.unique(starts.searchsorted(columns[columns >= 0], "right") - 1)
             variants = np.tile(self.bins(model), (1 + len(used), 1, 1))
-            for variant, index in zip(variants[1:], used, strict=True):
+            for variant, index in zip(variants[1:], used.tolist(), strict=True):
                 variant[:, predictors[index]] = np.roll(variant[:, predictors[index]], 1, axis=0)
             scores = self._format.predict(tree[None], variants.reshape(-1, inputs))
             scores = scores.reshape(len(variants), len(design), -1)

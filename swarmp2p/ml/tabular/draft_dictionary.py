@@ -256,7 +256,7 @@ def _detect_identifying_words(
         profile.codes, attributes
     )
     if patients:
-        profile.is_shared = (
+        profile.is_shared = bool(
             identifier_detection.count_persons_by_value(profile.codes, patients).max() >= MIN_PERSONS_PER_CLASS
         )
     if profile.is_shared or (is_label and (not kind or (kind == "names" and count <= 5))):

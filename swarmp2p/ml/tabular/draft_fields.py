@@ -254,7 +254,7 @@ def _choose_categories(
     rows, needed = np.bincount(profile.indices[profile.indices >= 0]), MIN_PERSONS_PER_CATEGORY
     if is_label and (
         (persons >= MIN_PERSONS_PER_CATEGORY).sum() < 2
-        or not are_unknown_categories_rare(rows[persons < MIN_PERSONS_PER_CATEGORY], rows.sum())
+        or not are_unknown_categories_rare(rows[persons < MIN_PERSONS_PER_CATEGORY], int(rows.sum()))
     ):
         needed = MIN_PERSONS_PER_CLASS
         profile.notes.append(

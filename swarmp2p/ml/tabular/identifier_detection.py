@@ -124,7 +124,7 @@ def is_serial_number_column(name: str, values: NDArray[np.float64]) -> bool:
         _SERIAL_NUMBER_COLUMN_PATTERN.fullmatch(split_column_name(name)) or name in ("X", "#", "...1")
     ):
         return False
-    return bool((values == np.round(values)).all()) and (len(np.unique(values)) == len(values) or values.min() >= 1000)
+    return bool((values == np.round(values)).all() and (len(np.unique(values)) == len(values) or values.min() >= 1000))
 
 
 def is_date(text: str) -> bool:

@@ -64,7 +64,7 @@ def suspect_undeclared_codes(column: ColumnReadState, values: FloatArray) -> Sus
     if not codes:
         return None
     texts = tuple(map(cell_text, codes))
-    count = np.isin(values, codes).sum()
+    count = int(np.isin(values, codes).sum())
     guessed = [code for code in codes if code in isolated]
     would_falsify = suspicious_numbers.would_falsify(codes, values)
     consequence = "and would count" if would_falsify else "but is read"

@@ -45,8 +45,8 @@ def find_missing_codes(values: FloatArray) -> list[float]:
         if (
             len(rest) > 1
             and counts[start:end].sum() >= _MIN_VALUES
-            and (start == 0 or _is_isolated(distinct[start - 1], counts[start - 1], rest))
-            and (end == len(distinct) or _is_isolated(distinct[end], counts[end], rest))
+            and (start == 0 or _is_isolated(distinct[start - 1], int(counts[start - 1]), rest))
+            and (end == len(distinct) or _is_isolated(distinct[end], int(counts[end]), rest))
         ):
             return [*distinct[:start].tolist(), *distinct[end:].tolist()]
     return []

@@ -59,7 +59,7 @@ def _compare_column(values: FloatArray, seen: FloatArray, pooled: Sequence[Scale
     for column in pooled:
         # A script may have transformed or reordered its columns before it scaled them.
         if np.isclose(column.local_mean, seen.mean(), atol=seen.std() / 2):
-            low, high = _find_ordinary_range(column, is_signed=seen.min() < 0)
+            low, high = _find_ordinary_range(column, is_signed=bool(seen.min() < 0))
             lowest, highest = min(lowest, low), max(highest, high)
     is_far = ((values < lowest) | (values > highest)) & ~np.isin(values, seen)
     return np.select([~is_far, values < lowest], [PLAUSIBLE, TOO_LOW], TOO_HIGH)

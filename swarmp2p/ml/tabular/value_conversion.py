@@ -281,7 +281,7 @@ class ColumnConverter:
             limits = f"(at most {definition.maximum:g}{unit})"
         else:
             limits = f"of {definition.minimum:g} to {definition.maximum:g}{unit}"
-        share = invalid.sum() / max(1, np.isfinite(values).sum())
+        share = invalid.sum() / max(1, int(np.isfinite(values).sum()))
         is_within = definition.minimum <= values[index] <= definition.maximum
         where = f"{self._location(column, self._rows[index])}: {shown}"
         if share > 0.5 and not is_within:

@@ -142,9 +142,8 @@ class OuterMembershipContractClient(ContractClient):
         who represents the inner swarm and which outer model it trains from.
         """
         values = await self._read_fields("seat")
-        return OuterMembershipContractState(
-            **values | {"phase": Phase(values["phase"]), "status": Status(values["status"])}
-        )
+        values = values | {"phase": Phase(values["phase"]), "status": Status(values["status"])}
+        return OuterMembershipContractState(**values)
 
     async def enrol(self, invite: Invite, signatures: Sequence[bytes]) -> None:
         """Enroll the delegate in the outer swarm, or renew its membership. Only the speaker may call this."""

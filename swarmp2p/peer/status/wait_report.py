@@ -81,7 +81,8 @@ class WaitReport:
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> "WaitReport":
         known = {name: fields[name] for name in cls.__dataclass_fields__ if name in fields}
-        return cls(**known | {"members": tuple(fields["members"])})
+        known["members"] = tuple(fields["members"])
+        return cls(**known)
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)

@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
-from typing import Self, TypeAlias
+from typing import Any, Self, TypeAlias
 
 import numpy as np
 import pandas as pd
@@ -214,10 +214,10 @@ def run_in_process[ResultT](analysis: Analysis[ResultT], sites: Sequence[SiteDat
     state = analysis.initial_state()
     while True:
         sums = [release(analysis.local_sums(site, state), lambda group: True) for site in sites]
-        totals = {
-            name: digits.decode_sum(np.sum([digits.encode(own.get(name, np.zeros(shape))) for own in sums], axis=0), 1)
-            for name, (shape, digits) in analysis.sum_layout().items()
-        }
+        totals = {}
+        for name, (shape, digits) in analysis.sum_layout().items():
+            total: NDArray[Any] = np.sum([digits.encode(own.get(name, np.zeros(shape))) for own in sums], axis=0)
+            totals[name] = digits.decode_sum(total, 1)
         progress = analysis.advance(state, totals)
         if progress.state is None:
             return progress.result()

@@ -334,7 +334,7 @@ class CohortAnalysis(Analysis[CohortResult]):
         cells = self._cells[column.definition.name]
         if column.definition.is_numeric:
             values = _numbers(site, column.definition)
-            codes = np.where(np.isnan(values), np.nan, np.searchsorted(column.edges, values, "right"))
+            codes: FloatArray = np.where(np.isnan(values), np.nan, np.searchsorted(column.edges, values, "right"))
         else:
             codes = self._category_codes(site, column.definition)
         return np.nan_to_num(codes, nan=cells.stop - cells.start - 1).astype(np.int64)

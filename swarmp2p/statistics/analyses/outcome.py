@@ -54,7 +54,7 @@ def category_codes(table: pd.DataFrame, column: ColumnDefinition) -> FloatArray:
     """Return each row's position in `category_names(column)`, or NaN for a missing value."""
     if column.type == "boolean":
         return np.asarray(table[column.name], np.float64)
-    codes = table[column.name].cat.codes.to_numpy(float)
+    codes: FloatArray = table[column.name].cat.codes.to_numpy(float)
     return np.where(codes < 0, np.nan, codes)
 
 

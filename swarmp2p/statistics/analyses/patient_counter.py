@@ -3,7 +3,7 @@
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import pandas as pd
@@ -115,7 +115,7 @@ class PatientCounter:
 
     def _build_design(self, parts: Collection[DesignPart]) -> tuple[FloatArray, NDArray[np.intp]]:
         """Return a design's matrix, which is zero outside each part's release, and the positions of its rows."""
-        columns = [self._unpack(part).astype(np.float64) for part in parts if isinstance(part, int)]
+        columns: list[NDArray[Any]] = [self._unpack(part).astype(np.float64) for part in parts if isinstance(part, int)]
         is_used = np.logical_or.reduce([np.zeros(len(self.site.table), bool), *columns])
         for release, name in (part for part in parts if not isinstance(part, int)):
             for values in release.terms[name].read(self.site).T:

@@ -277,7 +277,7 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             return design.read_events(site.table, self._outcome, self._positive, complete)
         y = read_values(site.table, self._outcome)[complete]
         if self._family == "poisson" and not (
-            (y == np.abs(y).round()).all() and design.GROUP_SIZE_FORMAT.can_represent(y.sum())
+            (y == np.abs(y).round()).all() and design.GROUP_SIZE_FORMAT.can_represent(np.asarray(y.sum()))
         ):
             raise ConfigError(
                 f"The outcome {self._outcome.name!r} of a Poisson regression must be a count, but has negative, "

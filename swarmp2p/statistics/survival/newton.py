@@ -8,6 +8,7 @@ import logging
 from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import asdict
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -224,7 +225,8 @@ class NewtonCoxAnalysis(FederatedStatisticalAnalysis[CoxModel]):
         if rounds >= MAX_FIT_ROUNDS:
             return AnalysisProgress(ConfigError(f"{problem}. {WITHHELD_SUMS_HINT}", PERFECT_SEPARATION_HINT))
         hint = f"Increase `max_rounds`. Most fits need fewer than 10 rounds, and the limit is {MAX_FIT_ROUNDS}."
-        return AnalysisProgress(SwarmError(f"{problem}.", hint), {**state, "step": np.array(rounds + 1)})
+        next_round: NDArray[Any] = np.array(rounds + 1)
+        return AnalysisProgress(SwarmError(f"{problem}.", hint), {**state, "step": next_round})
 
 
 def _unidentifiable_columns(information: FloatArray, events: int) -> NDArray[np.bool_]:

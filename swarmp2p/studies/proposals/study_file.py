@@ -292,7 +292,7 @@ def copied_study_file_text(
     text: str, sites: Sequence[str] | str, dataset: str, validation_sites: Sequence[str] = ()
 ) -> str:
     """Return a copy of a `study.toml` with the given sites and dataset, and without the original's expiry date."""
-    document = parse_untrusted_toml(text) | {"sites": sites, "dataset": dataset}
+    document: dict[str, Any] = parse_untrusted_toml(text) | {"sites": sites, "dataset": dataset}
     document.pop("expires", None)
     if validation_sites:
         document["validation_sites"] = validation_sites

@@ -118,7 +118,7 @@ def _measure_from_tables(
     results, metric, measurements = results_by_site(state), state.manifest.metric.name, dict[ValueKind, Measurement]()
     signers = {table["member"] for table in results["statements"]}
     missing = sorted(names[site] for key, site in sites.items() if key not in signers)
-    notes = (f"no evaluation table from {join_with_and(missing)}",) if missing else ()
+    notes: tuple[str, ...] = (f"no evaluation table from {join_with_and(missing)}",) if missing else ()
     best: dict[str, Any] = next((model for model in results["models"] if model["best"]), {"sites": [], "together": []})
     redacted_keys = {row["member"] for row in best["sites"] if row["is_redacted"]}
     if redacted := sorted(names[site] for key, site in sites.items() if key in redacted_keys):

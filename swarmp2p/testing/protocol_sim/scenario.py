@@ -9,6 +9,7 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from random import Random
+from typing import Any
 
 from swarmp2p.control.terms.manifest_schema import (
     DEFAULT_TIMEOUTS,
@@ -302,7 +303,7 @@ def make_scenario_with_member_count(
     rng, f, round_trip = Random(seed), colluders_by_default(members), 2 * distance
     addresses = [fake_digest("peer", seed, i)[:20] for i in range(members)]
     defaults = {name: key.default for name, key in MANIFEST_SCHEMA["rounds"].items()} | DEFAULT_TIMEOUTS
-    timing = {
+    timing: dict[str, Any] = {
         name: max(defaults[name], math.ceil(trips * round_trip))
         for name, trips in MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS.items()
     }

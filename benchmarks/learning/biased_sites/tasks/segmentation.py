@@ -61,5 +61,5 @@ def pen_strokes() -> Task:
     rng = np.random.default_rng(0)
     tops = rng.integers(patches.shape[1], size=len(labels))
     lefts = rng.integers(patches.shape[2], size=len(labels))
-    backgrounds = patches[sources, tops, lefts].unsqueeze(1)
+    backgrounds = patches[sources, torch.from_numpy(tops), torch.from_numpy(lefts)].unsqueeze(1)
     return _segmentation_task(backgrounds - 0.4 * ink, ink > 0.5, sources, noise=0.1)

@@ -51,7 +51,7 @@ def decompress_chunk(piece: memoryview) -> bytes:
     """
     decompressor = zstd.ZstdDecompressor(options={zstd.DecompressionParameter.window_log_max: 20})
     try:
-        data = decompressor.decompress(piece[:-CHUNK_TRAILING_CRLF_BYTES], CHUNK_SIZE + 1)
+        data: bytes = decompressor.decompress(piece[:-CHUNK_TRAILING_CRLF_BYTES], CHUNK_SIZE + 1)
     except zstd.ZstdError as error:
         raise BadMessage(f"could not decompress a chunk with {ZSTD_ENCODING}: {error}") from error
     if not decompressor.eof or len(data) > CHUNK_SIZE:
