@@ -124,8 +124,9 @@ class PooledTrees:
     def list_site_weights(self) -> NDArray[np.float64]:
         """Return the total weight of each member's rows at its last step, or 0 if it has no trees."""
         last = np.maximum(self.taken.sum(axis=1) - 1, 0)
+        weights = self.origins[np.arange(len(last)), last, _WEIGHT]
         with np.errstate(invalid="ignore"):
-            return np.asarray(np.fmax(self.origins[np.arange(len(last)), last, _WEIGHT], 0), np.float64)
+            return np.asarray(np.fmax(weights, 0), np.float64)
 
     def _divide_leaves(self, is_new: NDArray[np.bool_], divisors: NDArray[Any]) -> None:
         for member, slot in np.argwhere(is_new):

@@ -48,7 +48,9 @@ def describe_width(inputs: int, patients: int, whose: str) -> str:
 
 def describe_wide_block(measured: NDArray[Any]) -> str:
     """Return the risk of columns that only some patients have, such as genes, given the patients behind each one's sums."""
-    patients = np.rint(np.sort(measured[measured > 0])).astype(int)
+    positive = measured[measured > 0]
+    positive = np.sort(positive)
+    patients = np.rint(positive).astype(int)
     widths = np.arange(1, len(patients) + 1)
     if not len(wide := widths[PATIENTS_PER_INPUT * widths > patients]):
         return ""

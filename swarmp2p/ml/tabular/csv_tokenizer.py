@@ -104,13 +104,14 @@ class CsvBlockRowIndex:
             return None
         lines = np.diff(np.searchsorted(self._newlines, self.ends), prepend=-1)
         closing = self._quotes[1::2]
-        closing = closing[(closing >= self.starts[rows[0]]) & (closing < self.ends[rows[-1]])]
+        start, end = self.starts[rows[0]], self.ends[rows[-1]]
+        closing = closing[(closing >= start) & (closing < end)]
         for offset in closing[~np.isin(self._bytes[closing + 1], [self.separator[0], _NEWLINE_BYTE, _QUOTE_BYTE])]:
             row = int(np.searchsorted(self.ends, offset))
             is_padded = self.data[offset + 1 : self.ends[row] + 1].lstrip(b" ")[:1] in (self.separator, b"\n")
             if not is_padded and (lines[row] > 1 or self.widths[row] < width) and row in rows:
                 return row
-        breaks = self._newlines[(self._newlines >= self.starts[rows[0]]) & (self._newlines < self.ends[rows[-1]])]
+        breaks = self._newlines[(self._newlines >= start) & (self._newlines < end)]
         after = np.searchsorted(self._quotes, breaks)
         prose = re.compile(b"\0" if spaced or self.separator == b"\t" else re.escape(self.separator) + rb" [^\d\s-]")
         for index in np.unique(after[after & 1 == 1]).tolist():
