@@ -39,6 +39,7 @@ EXTRAS = {
 def deptry(*options: str) -> None:
     command = [sys.executable, "-m", "deptry", "swarmp2p", "--no-ansi", *options]
     command += ["--known-first-party", "compression"]  # This package is in the standard library from Python 3.14 on.
+    command += ["--package-module-name-map", "backports.zstd=backports"]  # It is installed only on Python 3.13.
     found = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False)
     assert found.returncode == 0, found.stderr
 

@@ -54,8 +54,7 @@ MORE = 2
 def disks(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """The directory with the unpacked archive."""
     with tarfile.open(request.param) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Added in Python 3.11.4.
-        archive.extractall(tmp_path)
+        archive.extractall(tmp_path, filter="data")
     return tmp_path
 
 

@@ -5,10 +5,7 @@ from typing import Any
 
 
 def accepts_older_pickles[RecordT](cls: type[RecordT]) -> type[RecordT]:
-    """Let a record be unpickled from a release that lacked its last fields.
-
-    This is applied after `dataclass`, which replaces a class's own `__setstate__` in early releases of Python 3.11.
-    """
+    """Let a record be unpickled from a release that lacked its last fields."""
 
     def restore(record: Any, state: list[Any]) -> None:
         for index, data_field in enumerate(fields(record)):
