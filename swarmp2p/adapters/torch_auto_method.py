@@ -33,7 +33,8 @@ class TorchAutoMethod(FedAvg):
     """
 
     def __init__(self, module: torch.nn.Module, shared_names: Collection[str], *, is_private: bool) -> None:
-        parameters = TensorNames(module).find_parameters()
+        tensor_names = TensorNames(module)
+        own, parameters = tensor_names.tensors, tensor_names.find_parameters()
         super().__init__(
             TrainingMethod("auto"), module, {name: parameters[name] for name in parameters.keys() & shared_names}
         )
@@ -52,7 +53,7 @@ class TorchAutoMethod(FedAvg):
                 self._attributes.update(zip(names, ((layer, key) for key in _BATCH_NORM_ATTRIBUTES), strict=True))
         shapes = {name: as_real(parameter).shape for name, parameter in self._shared.items()}
         self._training = AutoTraining(self, shapes, batch_norms)
-        self._training.note_tensors(shared_names)
+        self._training.note_tensors({name: own[name] for name in own.keys() & shared_names})
         self.extra_names = self.optional_names = self._training.names
 
     def attach(self, optimizer: Optimizer | Sequence[Optimizer] | None) -> None:

@@ -19,7 +19,7 @@ from swarmp2p.adapters.sklearn import SklearnLearner
 from swarmp2p.common.home import key_of
 from swarmp2p.common.ports import free_ports
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
-from swarmp2p.ml.merge.method_tensors import BUDGET_TENSOR, MOMENTUM_TENSOR
+from swarmp2p.ml.merge.method_tensors import BUDGET_TENSOR, MOMENTUM_TENSOR, RUNNING_MEANS_TENSOR
 from swarmp2p.ml.merge.tensors import infer_weights_schema
 from swarmp2p.testing.memory_swarm import run_memory_swarm
 
@@ -164,13 +164,13 @@ def test_a_pipelines_statistics_get_no_momentum():
     np.testing.assert_allclose(scalers[-1].scale_, x.std(axis=0), rtol=1e-5)
 
 
-def test_running_statistics_get_no_momentum_by_their_names_or_as_the_learner_lists_them():
+def test_running_statistics_are_untrained_by_their_names_or_as_the_learner_lists_them():
     learner = Softmax(0)
     statistics = {"norm.running_var", "batch_stats.norm.mean"}
     learner.weights |= dict.fromkeys(statistics, np.ones(3, np.float32))
-    assert AutoLearner(learner).untrained() == {*statistics, MOMENTUM_TENSOR, BUDGET_TENSOR}
+    assert AutoLearner(learner).untrained() == {*statistics, MOMENTUM_TENSOR, BUDGET_TENSOR, RUNNING_MEANS_TENSOR}
     learner.untrained = lambda: ["bias"]
-    assert AutoLearner(learner).untrained() == {"bias", MOMENTUM_TENSOR, BUDGET_TENSOR}
+    assert AutoLearner(learner).untrained() == {"bias", MOMENTUM_TENSOR, BUDGET_TENSOR, RUNNING_MEANS_TENSOR}
 
 
 def test_only_the_founder_needs_the_wrapper():

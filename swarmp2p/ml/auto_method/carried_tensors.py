@@ -5,12 +5,13 @@ For the momentum and the drift correction, which the peer computes, a learner ha
 
 import re
 from collections.abc import Collection, Mapping
+from types import MappingProxyType
 from typing import Any
 
 import numpy as np
 
 from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
-from swarmp2p.ml.auto_method.running_means import find_running_means
+from swarmp2p.ml.auto_method.running_means import lay_out_running_means
 from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_non_trainable, parse_json_string_list
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.method_tensors import (
@@ -44,7 +45,8 @@ class CarriedTensors:
         needs_floor: Whether the learner may have running statistics that it does not list as untrained.
     """
 
-    _needs_floor = False  # A stored pickle may lack this attribute.
+    _needs_floor = False  # A stored pickle may lack these attributes.
+    _mean_places: Mapping[str, slice] = MappingProxyType({})
 
     def __init__(
         self,
@@ -67,10 +69,11 @@ class CarriedTensors:
         """The names of the tensors that the learner offers."""
         return frozenset(self._initial)
 
-    def note_tensors(self, names: Collection[str]) -> None:
-        """Offer the further tensors that a model with these tensor `names` needs."""
-        if find_running_means(names):
-            self._initial[RUNNING_MEANS_TENSOR] = np.zeros(1, np.int64)
+    def note_tensors(self, tensors: Mapping[str, Any]) -> None:
+        """Offer the further tensors that a model with these `tensors` needs."""
+        if places := lay_out_running_means(tensors):
+            self._mean_places = places
+            self._initial[RUNNING_MEANS_TENSOR] = np.zeros(max(place.stop for place in places.values()), np.float32)
 
     def reset(self) -> None:
         """Return to the state before the first model."""
@@ -89,12 +92,20 @@ class CarriedTensors:
         """Return whether models have been loaded, and lacked this tensor."""
         return self._has_loaded and name not in self._received
 
+    def _undo_momentum(self, name: str, mean: TensorElementArray) -> TensorElementArray:
+        """Return a running mean of the loaded model as it was merged."""
+        if name not in self._mean_places or RUNNING_MEANS_TENSOR not in self._received:
+            return mean
+        return mean - self._received[RUNNING_MEANS_TENSOR][self._mean_places[name]].reshape(mean.shape)
+
     def before_training(self) -> None:
         """Prepare for the next batches. The momentum and the drift correction need no preparation."""
 
     def update_tensors(self) -> dict[str, TensorElementArray]:
         """Return the method's tensors for this member's update."""
         tensors = {name: self._received.get(name, initial).copy() for name, initial in self._initial.items()}
+        if RUNNING_MEANS_TENSOR in tensors:
+            tensors[RUNNING_MEANS_TENSOR][:] = 0
         budget = MomentumBudget(*tensors[BUDGET_TENSOR].tolist())
         tensors[BUDGET_TENSOR][:] = budget._replace(is_only_momentum=not self.has_momentum)
         return tensors

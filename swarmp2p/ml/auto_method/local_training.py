@@ -12,7 +12,7 @@ from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors, BatchNormValues
 from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
 from swarmp2p.ml.auto_method.second_moments import MAX_STEP, Block, BlockReader, MomentSummary, SharedRoots
 from swarmp2p.ml.merge.floats import TensorElementArray
-from swarmp2p.ml.merge.method_tensors import MERGES_TENSOR, MOMENTUM_TENSOR, RUNNING_MEANS_TENSOR, SECOND_MOMENTS_TENSOR
+from swarmp2p.ml.merge.method_tensors import MERGES_TENSOR, SECOND_MOMENTS_TENSOR
 
 
 class AdamState(NamedTuple):
@@ -81,8 +81,6 @@ class AutoTraining(CarriedTensors):
         self._starts: dict[BatchNormTensors[str], tuple[BatchNormValues, BatchNormValues]] = {}
         """Each layer as it was loaded, and as training began."""
         self._trained: dict[BatchNormTensors[str], BatchNormValues] = {}
-        self._means: dict[BatchNormTensors[str], TensorElementArray] = {}
-        """Each layer's mean in the merged model from which training began, without the momentum."""
 
     def on_weights_loaded(self, weights: Mapping[str, Any]) -> Mapping[str, Any]:
         self._is_training = False
@@ -94,14 +92,11 @@ class AutoTraining(CarriedTensors):
             return
         received = super().update_tensors()
         merges = int(received[MERGES_TENSOR][0])
-        momentum = float(received[MOMENTUM_TENSOR][0]) if RUNNING_MEANS_TENSOR in self._received else 0.0
         for names, layer in self._layers.items():
             merged = self._read_layer(names)
-            mean = merged.mean
             if merges == self._round and names in self._trained:  # A member that was absent keeps its last measure.
-                mean = (mean + momentum * self._means[names]) / (1 + momentum)  # This undoes the extrapolation.
+                mean = self._undo_momentum(names.mean, merged.mean)
                 layer.measure(self._trained[names], merged._replace(mean=mean))
-            self._means[names] = mean
             for name, values in zip(names, layer.to_site(merged), strict=True):
                 self._network.write(self._network.tensor(name), values.__getitem__)
             self._starts[names] = merged, self._read_layer(names)

@@ -17,7 +17,7 @@ from swarmp2p.common.files import pwrite_all
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.auto_method.floor import find_floors
 from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
-from swarmp2p.ml.auto_method.running_means import find_running_means
+from swarmp2p.ml.auto_method.running_means import lay_out_running_means
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, extrapolate_model
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.chunk_layout import TensorElementRange, iter_tensor_element_batches, read_in_compute_dtype
@@ -80,6 +80,15 @@ def _measure_merge(models: Sequence[Path], momentum: float, weights: ModelFileSc
     return MergeGeometry(model_norm, change_norm, training_norm, float(sums[4] / lengths) if lengths else None)
 
 
+def _find_followers(schema: ModelFileSchema) -> list[str]:
+    """Return the running means that get the momentum, in order. A model without room for their additions has none."""
+    tensors = schema.by_name()
+    places = lay_out_running_means(tensors)
+    vector = tensors.get(RUNNING_MEANS_TENSOR)
+    length = max((place.stop for place in places.values()), default=0)
+    return [*places] if vector and (vector.dtype, vector.shape) == ("F32", (length,)) else []
+
+
 class AdaptiveMomentumRule(MergedModelAdoptionRule):
     """The apply rule of a swarm that uses `auto`, and whose rounds have `interval` batches."""
 
@@ -103,8 +112,13 @@ class AdaptiveMomentumRule(MergedModelAdoptionRule):
         if momentum > 0:
             momentum, budget = budget.spend(momentum, self._interval, merge.change / merge.model, merge.cosine)
         state = {BUDGET_TENSOR: np.array(budget, "<i8").tobytes(), MOMENTUM_TENSOR: np.array(momentum, "<f4").tobytes()}
-        followers = find_running_means(tensors) if RUNNING_MEANS_TENSOR in tensors else ()
+        followers = _find_followers(model.schema)
         extrapolate_model(ancestors[0], merged, out, momentum, find_floors(model), followers)
+        if followers:
+            means = [TensorElementRange(tensors[name], 0, math.prod(tensors[name].shape)) for name in followers]
+            start = memory_map_model_file(out)
+            additions = [read_in_compute_dtype(mean, start) - read_in_compute_dtype(mean, model) for mean in means]
+            state[RUNNING_MEANS_TENSOR] = np.concatenate(additions).astype("<f4").tobytes()
         with out.open("r+b") as file:
             for name, values in state.items():
                 pwrite_all(file.fileno(), values, tensors[name].start)

@@ -16,7 +16,7 @@ SECOND_MOMENTS_TENSOR = f"{_PREFIX}1.second_moments"
 NETWORK_TENSORS = frozenset({MERGES_TENSOR, SECOND_MOMENTS_TENSOR})
 """The tensors that only learners with access to their layers and their optimizer change."""
 RUNNING_MEANS_TENSOR = f"{_PREFIX}3.running_means"
-"""The tensor whose presence gives momentum to a model's running means (see `auto_method.running_means`)."""
+"""What the momentum has added to a model's running means, which get none without it (see `auto_method.running_means`)."""
 AUTO_TENSORS = NETWORK_TENSORS | {MOMENTUM_TENSOR, BUDGET_TENSOR, RUNNING_MEANS_TENSOR}
 FLOOR_METADATA_KEY = f"{_PREFIX}3.floor"
 """The metadata key that marks a model whose list of non-trainable tensors may lack some (see `auto_method.floor`)."""
