@@ -27,7 +27,6 @@ _LARGEST_VALUE = float(np.finfo(np.float32).max)
 _GRID_OFFSET = 1 / 3
 """The position of the thresholds within a step of their grid. Measurements with few digits never lie there."""
 _COVER_BITS = 5
-_QUANTILE_LEAF_BITS = 3
 _SITE_WEIGHT_BITS = 8
 _QUANTILE_OBJECTIVES = ("reg:absoluteerror", "reg:quantileerror")
 
@@ -149,6 +148,11 @@ class TreeProtector:
     """
 
     def __init__(self, data: xgboost.DMatrix, minimum: int, objective: str, learning_rate: float) -> None:
+        if objective in _QUANTILE_OBJECTIVES and [*map(int, xgboost.__version__.split(".")[:2])] < [3, 4]:
+            raise ConfigError(
+                f"With {objective}, a leaf of XGBoost {xgboost.__version__} would reveal the error of a single row.",
+                "Install XGBoost 3.4 or later.",
+            )
         self._objective = objective
         self._data = data
         self._learning_rate = learning_rate or 1.0
@@ -218,25 +222,18 @@ class TreeProtector:
             left, left_mean = self._protect(node.left, trained_sides[0], published_sides[0])
             right, right_mean = self._protect(node.right, trained_sides[1], published_sides[1])
             mean = _join_leaves(left_mean, right_mean)
-            return replace(blurred, left=left, right=right, gain=self._blur_gain(node, left_mean, right_mean)), mean
+            gain = sum(side.hessian * (side.value - mean.value) ** 2 for side in (left_mean, right_mean))
+            return replace(blurred, left=left, right=right, gain=gain / self._learning_rate**2), mean
         left_rows, right_rows = trained_sides
         larger, larger_rows = (node.left, left_rows) if len(left_rows) >= len(right_rows) else (node.right, right_rows)
         if isinstance(larger, Leaf) or len(larger_rows) < 2 * self._minimum:
             return self._protect(merge_leaves(node), trained, published)
         return self._protect(larger, larger_rows, published)
 
-    def _blur_gain(self, split: Split, left: Leaf, right: Leaf) -> float:
-        """Return the gain of a trained split whose published sides have the means `left` and `right`."""
-        if self._objective in _QUANTILE_OBJECTIVES:  # Their gain counts the signs of errors, which no leaf shows.
-            return _round_to_bits(split.gain, _QUANTILE_LEAF_BITS)
-        mean = _join_leaves(left, right)
-        return sum(side.hessian * (side.value - mean.value) ** 2 for side in (left, right)) / self._learning_rate**2
-
     def _blur_leaf(self, leaf: Leaf, trained_rows: int, published_rows: int) -> Leaf:
         rows = self._minimum * max(1, round(published_rows / self._minimum))
         cover = _round_to_bits(leaf.hessian / max(1, trained_rows) * rows, _COVER_BITS)
-        is_one_rows_error = self._objective in _QUANTILE_OBJECTIVES
-        return Leaf(_round_to_bits(leaf.value, _QUANTILE_LEAF_BITS) if is_one_rows_error else leaf.value, cover)
+        return Leaf(leaf.value, cover)
 
     def _blur(self, split: Split, values: NDArray[np.float32]) -> Split:
         """Return a split whose condition says nothing about a few of the rows with these `values`."""

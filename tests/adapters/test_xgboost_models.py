@@ -14,7 +14,7 @@ from sklearn.metrics import log_loss, roc_auc_score
 from swarmp2p import SchemaMismatch, load_weights, simulate
 from swarmp2p.adapters.xgboost import TreeLearner, load_booster
 from swarmp2p.adapters.xgboost_trees import SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN
-from swarmp2p.core.errors import MalformedModel
+from swarmp2p.core.errors import ConfigError, MalformedModel
 from swarmp2p.ml.merge.weights_description import XGBOOST_METADATA_KEY
 from tests.adapters.test_xgboost import mean
 from tests.disclosure.learner_view import search_numeric_trees
@@ -185,10 +185,16 @@ def test_explanations_resemble_those_of_pooled_training(params, y):
     assert swarm[2] == pytest.approx(pooled[2], rel=0.15)
 
 
-@pytest.mark.parametrize(("objective", "leaks"), [("reg:squarederror", 2), ("reg:absoluteerror", 3)])
+@pytest.mark.parametrize(("objective", "leaks"), [("reg:squarederror", 2), ("reg:absoluteerror", 0)])
 def test_the_intercept_leaves_and_covers_single_out_nobody(objective, leaks):
     assert search_numeric_trees(objective) == []
     assert len(search_numeric_trees(objective, send_small_groups=True)) == leaks
+
+
+def test_a_version_whose_leaves_are_single_errors_is_refused(monkeypatch):
+    monkeypatch.setattr(xgboost, "__version__", "3.2.0")
+    with pytest.raises(ConfigError, match=r"Install XGBoost 3\.4"):
+        search_numeric_trees("reg:absoluteerror")
 
 
 def ward_table(wards: list[str]) -> xgboost.DMatrix:
