@@ -75,7 +75,7 @@ def test_unknown_metric_error_has_a_short_traceback(tmp_path: Path, chain_url: s
     assert shown.endswith(
         "LearnerFailed: The evaluation results do not include the metric val_accuracy. Set `metric` to one of: val_loss.\n"
     )
-    assert len(shown.splitlines()) < 20
+    assert shown.count('  File "') < 9
 
 
 def test_sigterm_interrupts_the_wait_for_other_members(tmp_path: Path, chain_url: str) -> None:

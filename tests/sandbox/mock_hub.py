@@ -86,9 +86,11 @@ def serve_models(models, user_home, monkeypatch):
     with MockHub(models) as hub:
         for name, value in {"HF_ENDPOINT": hub.url, "no_proxy": "127.0.0.1", "HF_HUB_DISABLE_TELEMETRY": "0"}.items():
             monkeypatch.setenv(name, value)
-        monkeypatch.delenv("HF_TOKEN", raising=False)
+        for name in "HF_TOKEN", "HF_HUB_ETAG_TIMEOUT":
+            monkeypatch.delenv(name, raising=False)
         settings = {"HF_HUB_CACHE": str(user_home / "hub"), "HF_TOKEN_PATH": str(user_home / "token")}
         settings |= {"ENDPOINT": hub.url, "HF_HUB_OFFLINE": False, "HF_HUB_DISABLE_TELEMETRY": False}
+        settings["HF_HUB_ETAG_TIMEOUT"] = constants.DEFAULT_ETAG_TIMEOUT
         settings["HUGGINGFACE_CO_URL_TEMPLATE"] = hub.url + "/{repo_id}/resolve/{revision}/{filename}"
         for name, value in settings.items():
             monkeypatch.setattr(constants, name, value)
