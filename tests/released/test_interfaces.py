@@ -40,6 +40,7 @@ INTERNAL = {
     "objects: members own rounds swarm times training_rounds": "The page's curves have these keys, from two dictionaries.",
     "objects: base_score max_depth": "These were defaults of XGBoost's parameters.",
     "objects: old_names": "This marked a function that took earlier keywords.",
+    "objects: __new__": "This defined a placeholder for a lazy import.",
     **dict.fromkeys(
         (
             "objects: alloc config difficulty extraData gasLimit",
