@@ -173,6 +173,10 @@ class Accelerate(Wrapped):
     def backward(self, loss: Any) -> None:
         self.accelerator.backward(loss)
 
+    def train(self, x: Array, y: Array, swarm: Swarm) -> None:
+        super().train(x, y, swarm)
+        self.accelerator.unwrap_model(self.model, keep_fp32_wrapper=False)  # Predict in float32, as the export does.
+
 
 class Lightning(PyTorch):
     loader: Any
