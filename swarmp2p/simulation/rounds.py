@@ -13,8 +13,8 @@ from swarmp2p.core.finishing import nobody_trained_error
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, TrainingMethod
 from swarmp2p.ml.privacy.trial import UnchargedSpending
 from swarmp2p.peer.learner import make_deduplicating_warner
-from swarmp2p.peer.round.apply import MAX_TRAINING_PROGRESS_DURING_MERGE
 from swarmp2p.peer.round.ended_loops import ForgettingCheck, count_sites_that_end_training
+from swarmp2p.peer.training.turn import count_overlap_batches
 from swarmp2p.simulation.data import (
     UNNAMED_METRIC,
     MergedModelSequence,
@@ -66,7 +66,7 @@ def run_rounds(
             start=None if is_last_turn else models.start,
             validate=number > 0,
             batches=0 if is_last_turn else batches,
-            ahead=int(batches * MAX_TRAINING_PROGRESS_DURING_MERGE) if trains_ahead else 0,
+            ahead=count_overlap_batches(batches) if trains_ahead else 0,
             inner=inner.heads if inner else (),
         )
         evaluations, updates = _run_turns(pool, turn, number + 1, None if is_last_turn else on_turn)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import trio
 
@@ -22,14 +22,8 @@ from swarmp2p.core.handover import has_own_best
 from swarmp2p.core.local_state import ModelValidationReport
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Digest, Phase, ValidationReportFlag
-from swarmp2p.ml.auto_method.drift import correct_drift, corrects_drift
-from swarmp2p.ml.merge.apply_rules import (
-    LocalTrainingDeltaRebaser,
-    mixes_local_weights_into_merged,
-    parse_model_adoption_rule,
-)
+from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
 from swarmp2p.ml.merge.method_tensors import EARLIER_AUTO_PROBLEM, has_earlier_auto
-from swarmp2p.ml.merge.step_ahead import add_residual_share, is_usable_residual
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.model_comparison import ModelComparison, save_comparison
 from swarmp2p.peer.learner import (
@@ -52,12 +46,8 @@ from swarmp2p.peer.state.model_files import (
 )
 from swarmp2p.peer.status.score_warnings import MERGES_BEFORE_LOCAL_MODEL_EVALUATION, warn_if_merged_model_much_worse
 from swarmp2p.peer.training.scoring import may_have_changed_weights
+from swarmp2p.peer.training.turn import MemberTurn, Mixing, MixingInputs, Overlap, count_overlap_batches
 
-MAX_TRAINING_PROGRESS_DURING_MERGE = 0.5
-"""The fraction of an interval that may be trained before the merged model is known.
-
-With more, members that see different data drift apart.
-"""
 MAX_MODEL_LOAD_DELAY_SECONDS = 1.0
 """Seconds for which a merged model may wait for running batches, unless a single batch takes longer."""
 
@@ -86,17 +76,13 @@ class DuringMergeTrainer:
         ctx = self._ctx
         if self._is_automatic and not ctx.is_nested:
             ctx.settings = replace(ctx.settings, overlap=ctx.downloads.slow_links)
-        return (
-            bool(ctx.settings.overlap)
-            and not ctx.rule.wire.masked
-            and ctx.interval * MAX_TRAINING_PROGRESS_DURING_MERGE >= 1
-        )
+        return bool(ctx.settings.overlap) and not ctx.rule.wire.masked and count_overlap_batches(ctx.interval) > 0
 
     async def train(self, action: TrainOn) -> None:
         """Train some of the next round's batches while the current round is being merged, and then wait to be cancelled
         when the merged model arrives or the swarm stops.
         """
-        learner, max_batches = self._ctx.site.learner, int(self._ctx.interval * MAX_TRAINING_PROGRESS_DURING_MERGE)
+        learner, max_batches = self._ctx.site.learner, count_overlap_batches(self._ctx.interval)
 
         def next_part_size(trained: int) -> int:
             part_limit = (
@@ -121,9 +107,8 @@ class DuringMergeTrainer:
             link_or_copy(weights, saved)
             self.update_weights = saved
 
-    def rebase_rule(self, learner: Learner) -> LocalTrainingDeltaRebaser | None:
-        """Return a rule that adds to a merged model the weight changes from the batches that were trained since this
-        peer's last update.
+    def find_overlap(self, learner: Learner, own: Path) -> Overlap | None:
+        """Return the batches that were trained since this peer's last update. `own` stands for the learner's weights.
 
         Call this in the learner's thread, so that no batch is trained in the meantime.
 
@@ -139,9 +124,7 @@ class DuringMergeTrainer:
         ):
             return None
         return (
-            None
-            if self.update_weights is None or has_finished_training(learner)
-            else LocalTrainingDeltaRebaser(self.update_weights)
+            None if self.update_weights is None or has_finished_training(learner) else Overlap(self.update_weights, own)
         )
 
     def close(self) -> None:
@@ -159,10 +142,16 @@ _EARLIER_AUTO_HINT = (
 
 _log = logging.getLogger(__name__)
 
-WeightMixingStep: TypeAlias = tuple[Callable[[Path, Path, Path], None], Path | None]
-"""An `MergedModelAdoptionRule.mix` function and the file to mix in. None stands for the learner's own weights."""
 GlobalModelLoadedCallback: TypeAlias = Callable[[int, Digest, float | None], None]
 """A callback that receives the round, digest and metric of each head that has been loaded into the learner."""
+
+
+class _ModelHistory(NamedTuple):
+    """The stored predecessors of a merged model, the members' total weight, and whether this member trained for it."""
+
+    ancestors: Sequence[Path] = ()
+    rows: int = 0
+    has_contributed: bool = False
 
 
 class ModelLoader:
@@ -190,7 +179,6 @@ class ModelLoader:
         self._applied = applied
         self._step_ahead_residual = step_ahead_residual
         self._settle_best = settle_best
-        self._apply_rule = parse_model_adoption_rule(context.manifest.apply)
         self._metric: float | None = None
         """This member's validation metric for the loaded model."""
         self._merge_count = 0
@@ -280,42 +268,41 @@ class ModelLoader:
             raise SchemaMismatch(EARLIER_AUTO_PROBLEM, _EARLIER_AUTO_HINT)
         await take_swarm_method(ctx.site.learner, schema)
         kept = None if self._is_over() else await self._line.state.carried.find_trained_weights(digest)
-        extrapolation = await self._extrapolation_steps(digest, kept)
+        turn = MemberTurn(ctx.rule, await ctx.apply_rule())
+        history = await self._find_history(digest, turn, is_kept=kept is not None)
         residual = None if self._is_over() else await self._step_ahead_residual()
-        mixes_own = ctx.site.learner.state.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)
-        self._merge_count += ctx.site.learner.state.has_trained_weights and validate
-        saves_local_model = ctx.site.learner.state.has_trained_weights and ctx.site.disclosure.evaluates_last_update
+        has_trained = ctx.site.learner.state.has_trained_weights
+        self._merge_count += has_trained and validate
+        saves_local_model = has_trained and ctx.site.disclosure.evaluates_last_update
         saves_local_model &= not (
             ctx.site.learner.state.has_linked_local_model or ctx.site.learner.capabilities.manages_rounds
         )
-        compare = (
-            ctx.site.learner.state.has_trained_weights
-            and validate
-            and self._merge_count == MERGES_BEFORE_LOCAL_MODEL_EVALUATION
-        )
+        compare = has_trained and validate and self._merge_count == MERGES_BEFORE_LOCAL_MODEL_EVALUATION
         ctx.site.learner.state.on_load_started()
         with ScratchFiles(ctx.content.scratch) as scratch:
 
             def load_in_thread(learner: Learner) -> float | None:
-                rebase = self._overlap_trainer.rebase_rule(learner)
-                mixes = [*extrapolation]
-                if rebase is not None:
-                    mixes.append((rebase.mix, None))
-                elif mixes_own:
-                    mixes.append((self._apply_rule.mix, None))
-                elif kept is not None and mixes_local_weights_into_merged(self._apply_rule):
-                    mixes.append((self._apply_rule.mix, kept))
+                own = scratch.new_path()  # The learner's weights are saved there only if a step reads them.
+                last_update = kept or self._overlap_trainer.update_weights or own
+                inputs = MixingInputs(
+                    ancestors=history.ancestors,
+                    rows=history.rows,
+                    contributed=last_update if history.has_contributed else None,
+                    trained=own if has_trained else None,
+                    overlap=self._overlap_trainer.find_overlap(learner, own),
+                    residual=residual,
+                )
                 ctx.site.learner.state.on_residual_share_gone()
-                if residual is not None and is_usable_residual(residual, schema) and not has_finished_training(learner):
+                mixing = turn.plan_mixing(inputs, learner, schema)
+                if mixing.has_stepped_ahead:
                     ctx.site.learner.state.on_stepped_ahead()
-                    mixes.append((add_residual_share, residual))
                 try:
                     if saves_local_model:
                         self._save_local_model(learner, schema)
                     metric = self._load_and_evaluate(
-                        learner, digest, schema, scratch, mixes, validate=validate, compare=compare
+                        learner, digest, schema, scratch, mixing, own, validate=validate, compare=compare
                     )
-                    if rebase is not None:
+                    if inputs.overlap is not None:
                         ctx.site.learner.state.on_batches_rebased(digest)
                     return metric
                 finally:
@@ -337,40 +324,38 @@ class ModelLoader:
         view = self._ctx.view
         return view.phase is Phase.STOPPED or view.merged_rounds >= view.max_rounds
 
-    async def _extrapolation_steps(self, digest: Digest, kept: Path | None) -> list[WeightMixingStep]:
-        """Return the steps that add momentum to a model and correct drift, if the swarm has them and training continues.
+    async def _find_history(self, digest: Digest, turn: MemberTurn, *, is_kept: bool) -> _ModelHistory:
+        """Return where a model came from, as far as the swarm's terms use that and training continues.
 
-        A member that has just joined does without the predecessors that it lacks. `kept` has the weights that it
-        trained for this model, which outlast a restart and a handover.
+        A member that has just joined does without the predecessors that it lacks. `is_kept` says that it has the weights
+        that it trained for this model in a file, which outlasts a restart and a handover.
         """
         ctx = self._ctx
-        rule = await ctx.apply_rule()
+        rule = turn.apply_rule
         view = ctx.view
-        if self._is_over() or not rule.heads:
-            return []
+        if not rule.heads:
+            return _ModelHistory(has_contributed=is_kept)
+        if self._is_over():
+            return _ModelHistory()
         ancestors = [] if digest == view.head else [view.head]  # A model can be loaded before it is final.
         ancestors += await ctx.models.ancestors(
             view.head_round, rule.heads - len(ancestors), ctx.experiment.models_before_genesis
         )
         if ancestors[0] == digest:
-            return []
+            return _ModelHistory()
         with trio.move_on_after(ctx.config.merge_timeout):
             for ancestor in ancestors:
                 if not await ctx.stored_models.try_to_complete(ancestor):
                     break
         paths = await ctx.run_in_thread(lambda: [*map(ctx.content.path, takewhile(ctx.content.has, ancestors))])
-        steps: list[WeightMixingStep] = []
-        if paths:
-            rows = sum(member.weight for member in view.members if member.status.enrolled)
-            steps.append((lambda _, merged, out: rule.extrapolate(paths, merged, out, rows=rows), paths[0]))
+        rows = sum(member.weight for member in view.members if member.status.enrolled)
         state = ctx.site.learner.state
         # After an absence or a rollback, the member's weights say nothing about this model.
-        if corrects_drift(rule, ctx.rule) and (
-            kept or (state.has_trained_weights and state.update_base == ancestors[0])
-        ):
-            model = await ctx.run_in_thread(partial(ctx.content.path, digest))
-            steps.append((partial(correct_drift, model), kept or self._overlap_trainer.update_weights))
-        return steps
+        has_contributed = is_kept or (state.has_trained_weights and state.update_base == ancestors[0])
+        if has_contributed and turn.needs_trained_weights:
+            # A lost or damaged model must fail here, before the load gives up the trained weights.
+            await ctx.run_in_thread(partial(ctx.content.path, digest))
+        return _ModelHistory(paths, rows, has_contributed)
 
     def _load_and_evaluate(
         self,
@@ -378,7 +363,8 @@ class ModelLoader:
         digest: Digest,
         schema: ModelFileSchema,
         scratch: ScratchFiles,
-        mixes: Sequence[WeightMixingStep],
+        mixing: Mixing,
+        own: Path,
         *,
         validate: bool,
         compare: bool,
@@ -386,16 +372,15 @@ class ModelLoader:
         """Load the global model `digest` into the learner and return its validation metric. Call this in the
         learner's thread.
 
-        Training then continues from the result of applying `mixes`, each of which blends in other weights, to that
-        model in order. With `compare`, the learner's own weights are scored first, to warn of a far worse merged model.
+        Training then continues from the result of `mixing`, which may read the learner's present weights from `own`.
+        With `compare`, those weights are scored first, to warn of a far worse merged model.
         """
         state = self._ctx.site.learner
         head = self._ctx.content.path(digest)
         self._ctx.site.learner.state.on_batches_consumed()
         require_matching_learner(state, schema)
-        local_weights = scratch.new_path()
-        if any(other is None for _, other in mixes):
-            save_learner_weights(learner, local_weights, schema)
+        if mixing.reads(own):
+            save_learner_weights(learner, own, schema)
         reported = self._ctx.manifest.metric.name
         local_metric = parse_metrics(learner.evaluate(), reported, state.warn).get(reported) if compare else None
 
@@ -430,13 +415,9 @@ class ModelLoader:
         # The reported metric is that of the head itself, regardless of the weights from which training continues.
         metric = self._score_for_vote(digest, head, score, scratch) if validate else score(digest, head)
         warn_if_merged_model_much_worse(local_metric, metric, self._ctx.manifest.metric)
-        for mix, other in mixes:
-            mix(other or local_weights, head, mixed := scratch.new_path())
-            head = mixed
-        if mixes or must_load_again:
-            load(head)
+        start = mixing.load_start(head, load, scratch.new_path, holds_merged=not must_load_again)
         if state.capabilities.should_change_weights and not self._ctx.is_nested:
-            self._ctx.unchanged_training.on_loaded(head, schema)
+            self._ctx.unchanged_training.on_loaded(start, schema)
         return metric
 
     def _may_be_last(self, model: Digest) -> bool:

@@ -11,8 +11,7 @@ from swarmp2p.common.files import link_or_copy
 from swarmp2p.core.errors import QuotaExceeded
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import hash_file
-from swarmp2p.ml.auto_method.drift import corrects_drift
-from swarmp2p.ml.merge.apply_rules import blend_model_files, mixes_local_weights_into_merged
+from swarmp2p.ml.merge.apply_rules import blend_model_files
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.mean_rules import FedAvgM
 from swarmp2p.peer.context import Context
@@ -23,6 +22,7 @@ from swarmp2p.peer.state.model_files import (
     require_matching_learner,
     save_learner_weights,
 )
+from swarmp2p.peer.training.turn import MemberTurn
 
 _log = logging.getLogger(__name__)
 
@@ -55,8 +55,7 @@ class CarryOver:
         ctx = self._ctx
         if not ctx.site.roster.current.entries or ctx.rule.wire.masked:  # Unmasked weights are never stored.
             return False
-        rule = await ctx.apply_rule()
-        return corrects_drift(rule, ctx.rule) or mixes_local_weights_into_merged(rule)
+        return MemberTurn(ctx.rule, await ctx.apply_rule()).needs_trained_weights
 
     def keep_trained_weights(self, base: Digest, weights: Path, digest: Digest) -> None:
         """Keep the `weights` of the update from the model `base`, which have the given digest. This call blocks."""

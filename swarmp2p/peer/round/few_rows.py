@@ -15,6 +15,7 @@ from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import has_finished_training
 from swarmp2p.peer.round.ended_loops import has_end
+from swarmp2p.peer.training.turn import RowCheck
 
 _log = logging.getLogger(__name__)
 
@@ -25,7 +26,7 @@ class FewRowsCheck:
     def __init__(self, context: Context) -> None:
         self._ctx = context
         self._learner = context.site.learner
-        self._is_weighted_by_rows: bool | None = None
+        self._rows = RowCheck()
         self._has_had_none = False
         self._has_had_enough = False
         self._has_finished = False
@@ -61,14 +62,16 @@ class FewRowsCheck:
         elif report.rows is None and not weight:  # The last verdict stands until the next weight is known.
             return True
         else:
-            last_round = report.explain_short_round() if self._has_finished else ""
-            self._record(self._explain_small_site(report, weight) or last_round)
+            reason = self._rows.explain_before_training(report, weight)
+            if self._has_finished:  # Its last round may have drawn too few rows.
+                reason = self._rows.explain_after_training(report, weight)
+            self._record(reason)
         return not self._ctx.store.sit_out_reason
 
     async def complete_round(self, base: Digest) -> int:
         """Train until the round has drawn enough rows, and return the number of additional batches."""
         batches = 0
-        while (report := await self._read_report()) and report.has_short_round and batches < report.max_extra_batches:
+        while RowCheck.needs_batch(await self._read_report(), batches):
             if not await self._learner.train(base, 1):
                 break
             batches += 1
@@ -78,9 +81,10 @@ class FewRowsCheck:
         """Check the trained weights, whose update would have `weight`. Call this after `complete_round`."""
         if self.report is not None:
             report = self.report.with_rows_of(self._first_report)
-            if self._is_weighted_by_rows is None and report.depends_on_other_weights(weight):
-                self._is_weighted_by_rows = await self._compare_weights(report)
-            self._record(self._explain_small_site(report, weight) or report.explain_short_round())
+            if self._rows.is_weighted_by_rows is None and report.depends_on_other_weights(weight):
+                self._rows.is_weighted_by_rows = await self._compare_weights(report)
+            self._rows.note_count(report, weight)
+            self._record(self._rows.explain_after_training(report, weight))
         self._has_had_enough |= not self._ctx.store.sit_out_reason
         return not self._ctx.store.sit_out_reason
 
@@ -92,11 +96,6 @@ class FewRowsCheck:
                 lambda learner: (capabilities.read_row_report(), has_finished_training(learner))
             )
         return self.report
-
-    def _explain_small_site(self, report: RowReport, weight: int) -> str:
-        if max(weight, report.rows or 0) > 1:  # A weight that varies is a count, also when it is 1.
-            self._is_weighted_by_rows = True
-        return report.explain_small_site(weight, is_weighted_by_rows=self._is_weighted_by_rows is True)
 
     def _record(self, reason: str) -> None:
         if reason == self._ctx.store.sit_out_reason:

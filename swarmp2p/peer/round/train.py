@@ -17,7 +17,6 @@ from swarmp2p.core.local_state import PublishedModelUpdate
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import Hashed
-from swarmp2p.ml.merge.step_ahead import uses_step_ahead
 from swarmp2p.ml.merge.tensors import Weights, read_weights
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, has_finished_training
@@ -33,6 +32,7 @@ from swarmp2p.peer.round.update_writer import HeldUpdate, UnpublishedUpdateFile,
 from swarmp2p.peer.state.model_files import ScratchFiles, detect_weights_form
 from swarmp2p.peer.training.agreed_epsilon import require_spending_within
 from swarmp2p.peer.training.earlier_spending import require_earlier_spending_recorded
+from swarmp2p.peer.training.turn import MemberTurn
 
 _log = logging.getLogger(__name__)
 
@@ -168,7 +168,7 @@ class LocalUpdateTrainer:
         """Return the path of the next update's residual if training should start from a share of it, or else None."""
         ctx = self._ctx
         # The members of a nested swarm load the outer model themselves, without their speaker's residual.
-        if ctx.is_nested or not uses_step_ahead(ctx.rule, await ctx.apply_rule()):
+        if ctx.is_nested or not MemberTurn(ctx.rule, await ctx.apply_rule()).needs_residual:
             return None
         async with ctx.files.own_update_lock:  # An update that is being published is about to replace the residual.
             pass
@@ -227,6 +227,7 @@ class LocalUpdateTrainer:
             has_trained=batches > 0,
             schema=await ctx.models.weights_schema(),
             update_schema=await ctx.models.update_schema(),
+            turn=MemberTurn(ctx.rule, await ctx.apply_rule()),
             recent_heads=await self._recent_heads(),
             is_speculative=base != ctx.view.head,
             overlaps=self._overlap_trainer.decide_overlap(),
@@ -243,8 +244,8 @@ class LocalUpdateTrainer:
             # The learner's own weights are still oversized, so they must not be mixed into the next model.
             ctx.site.learner.state.on_update_written(0 if is_limited else batches)
             ctx.report_step("publish", round_)
-            if is_limited and not ctx.rule.wire.masked:  # In a masked sum, the full weight helps to hide the others.
-                weight = 1
+            if is_limited:
+                weight = writer.turn.weigh_limited_update(weight)
             update = PublishedModelUpdate(base, b"", weight, writer.has_trained)  # The digest is not known yet.
             if isinstance(written, UnpublishedUpdateFile):
                 await self._publish(written, update)

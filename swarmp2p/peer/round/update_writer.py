@@ -16,9 +16,7 @@ from swarmp2p.core.errors import MalformedModel
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import Hashed
-from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
 from swarmp2p.ml.merge.chunk_layout import MemoryMappedModelFile, TensorElementReader
-from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER
 from swarmp2p.ml.merge.tensors import InMemoryWeightsReader, Weights
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.round.apply import DuringMergeTrainer
@@ -31,6 +29,7 @@ from swarmp2p.peer.round.weight_files import (
 )
 from swarmp2p.peer.state.model_files import ScratchFiles
 from swarmp2p.peer.training.learner_capabilities import StreamingLearner
+from swarmp2p.peer.training.turn import MemberTurn
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +63,7 @@ class UpdateWriter:
     """
 
     ctx: Context
+    turn: MemberTurn
     line: ModelLine
     overlap_trainer: DuringMergeTrainer
     size_check: UpdateSizeCheck
@@ -147,10 +147,13 @@ class UpdateWriter:
         self.line.state.residual.resolve_speculation(self.recent_heads)
         residual = self.line.state.residual.check_out(next_residual, speculative_base)
 
-        encoder = STEP_AHEAD_ENCODER if ctx.site.learner.state.has_stepped_ahead else ctx.rule.wire
-        keeps_own_weights = mixes_local_weights_into_merged(parse_model_adoption_rule(ctx.manifest.apply))
-        will_encode_again = keeps_own_weights or not self.has_trained
-        encode = partial(encoder.encode, weights, ctx.content.path(self.base), again=will_encode_again)
+        encode = partial(
+            self.turn.encode,
+            weights,
+            ctx.content.path(self.base),
+            has_trained=self.has_trained,
+            has_stepped_ahead=ctx.site.learner.state.has_stepped_ahead,
+        )
         try:
             encode(residual, path, next_residual)
         except MalformedModel:  # A damaged residual must not keep this member from publishing.
