@@ -27,6 +27,7 @@ from swarmp2p.ml.privacy.trial import Spending
 from swarmp2p.ml.update_guard import UpdateMagnitude
 from swarmp2p.peer import learner as peer_learner
 from swarmp2p.peer.metric_choice import list_metric_names
+from swarmp2p.peer.training.turn import MemberTurn
 
 
 def sample_count(data: Any) -> int:
@@ -162,6 +163,10 @@ class ModelMergeSettings:
     """The schema of the swarm's model files."""
     limits_updates: bool = True
     """Whether members scale down their oversized updates."""
+
+    @property
+    def turn(self) -> MemberTurn:
+        return MemberTurn(self.rule, self.apply)
 
     @property
     def weights_schema(self) -> ModelFileSchema:

@@ -16,13 +16,10 @@ from swarmp2p.control.terms.manifest import Manifest, Metric
 from swarmp2p.core.best_model import score_gain
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.tensor_schema import ModelFileSchema
-from swarmp2p.ml.auto_method.drift import correct_drift, corrects_drift
 from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.detailed_results import SiteResults
 from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.disclosure.update_rows import RowReport
-from swarmp2p.ml.merge.apply_rules import LocalTrainingDeltaRebaser, mixes_local_weights_into_merged
-from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, add_residual_share, uses_step_ahead
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
     load_model_as_arrays_or_file,
@@ -59,6 +56,7 @@ from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, Ten
 from swarmp2p.peer.training.model_ownership import SHARED_MODEL_WARNING, LocalStateOwners, may_hide_shared_model
 from swarmp2p.peer.training.scoring import may_have_changed_weights
 from swarmp2p.peer.training.shared_weights import checksum_tensors
+from swarmp2p.peer.training.turn import MixingInputs, Overlap, RowCheck
 from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.simulation.data import (
     UNNAMED_METRIC,
@@ -180,7 +178,7 @@ class SimulatedMember:
         """The privacy budget on which the swarm has agreed, if any."""
         self._first_base: tuple[Path, ModelMergeSettings] | None = None
         """The model and the terms of the first update, which the other members' weights can still withhold."""
-        self._is_weighted_by_rows = False
+        self._rows = RowCheck()
         self._rows_before_training = 0
         self._sit_out_reason = ""
         self._update_count = 0
@@ -247,33 +245,28 @@ class SimulatedMember:
     ) -> MemberModelEvaluation:
         """Load a merged model into the learner as a real peer does, and evaluate it if `validate` is set.
 
-        `start` is the model from which to continue training, if the swarm's rule for applying merged models makes that
-        differ from the merged model `head`. `may_step_ahead` says that the member will next train an update under the
-        same `terms`, and so may start from a share of its residual (see `swarmp2p.ml.merge.step_ahead`).
+        `start` is the merged model `head` with momentum, if the swarm's apply rule adds any. `may_step_ahead` says that
+        the member will next train an update under the same `terms`, and so may start from a share of its residual (see
+        `swarmp2p.ml.merge.step_ahead`).
         """
         evaluation = self.evaluate_model(learner, head, terms, evaluator) if validate else None
         if evaluation and evaluation.personal_layers and (save := LearnerCapabilities(learner).save_personal_weights):
             save(self._scored_personal)
-        self._has_stepped_ahead = (
-            may_step_ahead
-            and uses_step_ahead(terms.rule, terms.apply)
-            and self._residual.exists()
-            and not has_finished_training(learner)
+        inputs = MixingInputs(
+            contributed=self._weights if self._trained and start is not None else None,
+            trained=self._weights if self._trained and validate else None,
+            overlap=Overlap(self._weights, self._overlap_weights) if self._overlap_batches else None,
+            residual=self._residual if may_step_ahead else None,
         )
-        if self._has_stepped_ahead:
-            add_residual_share(self._residual, head, start := self._update)
-        elif start is not None and self._trained and corrects_drift(terms.apply, terms.rule):
-            correct_drift(head, self._weights, start, self._update)
-            start = self._update
-        if self._overlap_batches:
-            LocalTrainingDeltaRebaser(self._weights).mix(self._overlap_weights, start or head, self._update)
-            self.load(learner, self._update, terms)
-        elif start is not None or evaluation is None:
-            self.load(learner, start or head, terms)
-        elif self._trained and mixes_local_weights_into_merged(terms.apply):
-            mixed = self._update  # The update has been merged, so its file can be reused.
-            terms.apply.mix(self._weights, head, mixed)
-            self.load(learner, mixed, terms)
+        mixing = terms.turn.plan_mixing(inputs, learner, terms.weights_schema, adds_residual_first=True)
+        self._has_stepped_ahead = mixing.has_stepped_ahead
+        mixing.load_start(
+            head,
+            lambda model: self.load(learner, model, terms),
+            lambda: self._update,  # The update has been merged, so its file can be reused.
+            holds_merged=validate,
+            with_momentum=start,
+        )
         return evaluation or MemberModelEvaluation({}, {}, self.weight(learner))
 
     def evaluate_model(
@@ -396,8 +389,7 @@ class SimulatedMember:
         weight = self.weight(learner)
         if report is not None and (trains or report.rows is not None):
             rows = max(weight, self._rows_before_training)  # The training may have emptied a buffer.
-            small_site = report.explain_small_site(rows, is_weighted_by_rows=self._is_weighted_by_rows)
-            self._sit_out_reason = small_site or report.explain_short_round()
+            self._sit_out_reason = self._rows.explain_after_training(report, rows)
         if self._sit_out_reason:
             return self._sit_out(self._sit_out_reason, head, terms)
         has_ended_loop = LearnerCapabilities(learner).has_ended_loop
@@ -435,14 +427,13 @@ class SimulatedMember:
         """Return why the member must not train. As in a peer, a finished learner's weight no longer tells its rows."""
         weight = self.weight(learner) if report.rows is None and not has_finished_training(learner) else 0
         self._rows_before_training = max(weight, report.rows or 0)
-        self._is_weighted_by_rows |= self._rows_before_training > 1
-        return report.explain_small_site(weight, is_weighted_by_rows=self._is_weighted_by_rows)
+        return self._rows.explain_before_training(report, weight)
 
     def withhold_first_update(self, report: RowReport) -> SimulatedModelUpdate:
         """Replace the first update with the unchanged model, because its weight of 1 has turned out to be one row."""
         assert self._first_base is not None
-        self._is_weighted_by_rows = True
-        self._sit_out_reason = report.explain_small_site(1, is_weighted_by_rows=True)
+        self._rows.is_weighted_by_rows = True
+        self._sit_out_reason = self._rows.explain_after_training(report, 1)
         self._overlap_batches = 0
         self._residual.unlink(missing_ok=True)
         return self._sit_out(self._sit_out_reason, *self._first_base)
@@ -471,7 +462,7 @@ class SimulatedMember:
             self._overlap_batches = 0
             with self.learner() as learner:
                 self._call_with_owners(learner, _reset_training_state)
-            update = replace(update, weight=update.weight if terms.rule.wire.masked else 1, is_limited=True)
+            update = replace(update, weight=terms.turn.weigh_limited_update(update.weight), is_limited=True)
         return self._encode(update, head, terms)
 
     def _has_improved(self, head: Path, terms: ModelMergeSettings, metric: Metric) -> bool:
@@ -488,9 +479,15 @@ class SimulatedMember:
         if not (terms.rule.wire.plain or terms.rule.wire.masked):
             update, new_residual = replace(update, path=self._update), self._spare
             residual = self._residual if self._residual.exists() else None
-            resends = not update.trained or mixes_local_weights_into_merged(terms.apply)
-            encoder = STEP_AHEAD_ENCODER if self._has_stepped_ahead else terms.rule.wire
-            encoder.encode(self._weights, head, residual, update.path, new_residual, again=resends)
+            terms.turn.encode(
+                self._weights,
+                head,
+                residual,
+                update.path,
+                new_residual,
+                has_trained=update.trained,
+                has_stepped_ahead=self._has_stepped_ahead,
+            )
             validate_model_update_file(update.path, terms.update_schema, terms.max_abs)
             replace_nonatomic(new_residual, self._residual)
         self._trained = update.trained and not update.is_limited
@@ -511,9 +508,7 @@ def _complete_round(learner: Learner, first_report: RowReport) -> RowReport | No
     """Train until the round has drawn enough rows, as a peer does, and return the learner's last report."""
     read_report = LearnerCapabilities(learner).read_row_report
     batches = 0
-    while (report := read_report()) and report.has_short_round and batches < report.max_extra_batches:
-        if has_finished_training(learner):
-            break
+    while RowCheck.needs_batch(report := read_report(), batches) and not has_finished_training(learner):
         learner.train(1)
         batches += 1
     return report and report.with_rows_of(first_report)

@@ -177,7 +177,7 @@ def test_long_local_training_overshoots_less_than_with_plain_error_feedback(monk
         return float(np.square(learner.evaluated[-1] - learner.target).mean())
 
     stepped = last_loss()
-    monkeypatch.setattr("swarmp2p.simulation.members.uses_step_ahead", lambda *_: False)
+    monkeypatch.setattr("swarmp2p.peer.training.turn.uses_step_ahead", lambda *_: False)
     assert stepped < last_loss() / 5
 
 
