@@ -218,7 +218,10 @@ class LocalUpdateTrainer:
         """Turn the learner's weights, which are the result of `batches` batches from `base`, into this member's update."""
         ctx = self._ctx
         writer = UpdateWriter(
-            ctx=ctx,
+            site=ctx.site,
+            content=ctx.content,
+            manifest=ctx.manifest,
+            unchanged_training=ctx.unchanged_training,
             line=self._line,
             overlap_trainer=self._overlap_trainer,
             size_check=UpdateSizeCheck(ctx, self._line.state.guard, self._sizes, base, round_),

@@ -12,13 +12,15 @@ from typing import IO, TypeAlias
 
 from swarmp2p.common.files import replace_nonatomic
 from swarmp2p.common.home import LOCAL_MODEL_FILE, shared_evaluations_folder
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import MalformedModel
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Digest
+from swarmp2p.dataplane.content.interface import StoreWithOptionalMethods
 from swarmp2p.dataplane.content.unixfs import Hashed
 from swarmp2p.ml.merge.chunk_layout import MemoryMappedModelFile, TensorElementReader
 from swarmp2p.ml.merge.tensors import InMemoryWeightsReader, Weights
-from swarmp2p.peer.context import Context
+from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.round.update_limit import UpdateSizeCheck
@@ -28,6 +30,7 @@ from swarmp2p.peer.round.weight_files import (
     write_validated_weights,
 )
 from swarmp2p.peer.state.model_files import ScratchFiles
+from swarmp2p.peer.state.site import Site
 from swarmp2p.peer.training.learner_capabilities import StreamingLearner
 from swarmp2p.peer.training.turn import MemberTurn
 
@@ -62,7 +65,10 @@ class UpdateWriter:
     If writing fails or the peer dies, only the residual is lost.
     """
 
-    ctx: Context
+    site: Site
+    content: StoreWithOptionalMethods
+    manifest: Manifest
+    unchanged_training: UnchangedTrainingDetector
     turn: MemberTurn
     line: ModelLine
     overlap_trainer: DuringMergeTrainer
@@ -88,8 +94,8 @@ class UpdateWriter:
 
     def _save(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> Callable[[], WrittenUpdate]:
         """Review the weights, and return the remaining steps. The weights get a file of their own only if one is needed."""
-        wire = self.ctx.rule.wire
-        max_abs = self.ctx.manifest.max_abs
+        wire = self.turn.rule.wire
+        max_abs = self.manifest.max_abs
         if wire.masked:
             return partial(self._finish_for_masking, self._save_for_masking(source, scratch))
         if not (wire.plain or isinstance(source, Path | StreamingLearner) or self.overlaps or self.keeps_weights):
@@ -108,13 +114,13 @@ class UpdateWriter:
     def _save_for_masking(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> IO[bytes]:
         """Write the weights to a file without a name, so that a killed process leaves none of them on the disk."""
         try:
-            folder = self.ctx.content.scratch().parent
-            file = write_validated_anonymous_file(source, folder, self.schema, self.ctx.manifest.max_abs)
+            folder = self.content.scratch().parent
+            file = write_validated_anonymous_file(source, folder, self.schema, self.manifest.max_abs)
             scratch.close_later(file)
             self._review(MemoryMappedModelFile(self.schema, file))
             return file
         finally:
-            if delete_weight_files := self.ctx.site.learner.capabilities.delete_weight_files:
+            if delete_weight_files := self.site.learner.capabilities.delete_weight_files:
                 delete_weight_files()
 
     def _finish_for_masking(self, file: IO[bytes]) -> IO[bytes]:
@@ -125,20 +131,19 @@ class UpdateWriter:
         if self.size_check.is_limited:
             with path.open("r+b") as file:
                 self.size_check.limit(file, self.schema)
-            max_abs = self.ctx.manifest.max_abs
-            hashed = validate_and_hash_file(path, self.schema, max_abs) if self.ctx.rule.wire.plain else None
-            self.ctx.site.learner.state.on_residual_share_gone()
+            max_abs = self.manifest.max_abs
+            hashed = validate_and_hash_file(path, self.schema, max_abs) if self.turn.rule.wire.plain else None
+            self.site.learner.state.on_residual_share_gone()
         self.overlap_trainer.set_update_weights(path if self.overlaps and not self.size_check.is_limited else None)
         if self.keeps_weights and hashed is not None and self.has_trained and not self.size_check.is_limited:
             self.line.state.carried.keep_trained_weights(self.base, path, hashed.digest)
         elif self.keeps_weights:
             self.line.state.carried.forget_trained_weights(self.base)
         is_local_model = self.has_trained and not self.is_speculative and is_streamed
-        self.ctx.site.learner.state.on_weights_saved(as_local_model=is_local_model and self._link_local_model(path))
+        self.site.learner.state.on_weights_saved(as_local_model=is_local_model and self._link_local_model(path))
         return UnpublishedUpdateFile(path, hashed)
 
     def _encode(self, weights: Path | InMemoryWeightsReader, scratch: ScratchFiles) -> UnpublishedUpdateFile:
-        ctx = self.ctx
         path = scratch.new_path()
         if scratch.closed:  # The call was abandoned, so the residual must stay as it is.
             return UnpublishedUpdateFile(path, None)
@@ -150,9 +155,9 @@ class UpdateWriter:
         encode = partial(
             self.turn.encode,
             weights,
-            ctx.content.path(self.base),
+            self.content.path(self.base),
             has_trained=self.has_trained,
-            has_stepped_ahead=ctx.site.learner.state.has_stepped_ahead,
+            has_stepped_ahead=self.site.learner.state.has_stepped_ahead,
         )
         try:
             encode(residual, path, next_residual)
@@ -162,7 +167,7 @@ class UpdateWriter:
             encode(None, path, next_residual)
         if isinstance(weights, Path):
             weights.unlink()
-        hashed = validate_and_hash_file(path, self.update_schema, ctx.manifest.max_abs)
+        hashed = validate_and_hash_file(path, self.update_schema, self.manifest.max_abs)
         return UnpublishedUpdateFile(path, hashed, next_residual, speculative_base)
 
     def _review(self, weights: TensorElementReader) -> None:
@@ -171,7 +176,7 @@ class UpdateWriter:
             return
         self._is_reviewed = True
         if self.has_trained:
-            self.ctx.unchanged_training.review(weights, self.round, self.ctx.site.learner.capabilities.trained_tensors)
+            self.unchanged_training.review(weights, self.round, self.site.learner.capabilities.trained_tensors)
         self.size_check.measure(weights, has_trained=self.has_trained)
 
     def _link_local_model(self, weights: Path) -> bool:
@@ -180,10 +185,10 @@ class UpdateWriter:
         Returns:
             Whether the file was linked. If not, the learner's weights are saved before the next merged model is loaded.
         """
-        if not self.ctx.site.disclosure.evaluates_last_update or self.ctx.site.learner.capabilities.manages_rounds:
+        if not self.site.disclosure.evaluates_last_update or self.site.learner.capabilities.manages_rounds:
             return False
-        folder = shared_evaluations_folder(self.ctx.site.home.path, self.ctx.manifest.contract)
-        link = self.ctx.content.scratch()
+        folder = shared_evaluations_folder(self.site.home.path, self.manifest.contract)
+        link = self.content.scratch()
         try:
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             os.link(weights, link)
