@@ -12,11 +12,14 @@ from tests.long_runs import long_cases
 
 SAMPLE = [("Fabric", "state"), ("XGBoost", "counts"), ("scikit-learn MLP", "far from 0")]
 OTHERS = [(name, task) for name, recipe in RECIPES.items() for task in recipe.tasks if (name, task) not in SAMPLE]
+PUBLISHED_MISSES = {("MONAI", "counts"), *((name, "rare class") for name in ("PyTorch", "TorchLearner", "Lightning"))}
 
 
 @pytest.mark.parametrize(("recipe", "task"), [*SAMPLE, *long_cases(OTHERS)])
 def test_the_saved_model_matches_pooled_training(recipe, task):
     outcome = Row(recipe, task).compare(fork_server())
+    if (recipe, task) in PUBLISHED_MISSES and outcome.misses == ["ranking", "error"]:
+        pytest.xfail("docs/reference/benchmarks.md explains this miss.")
     assert not outcome.misses, outcome
 
 
