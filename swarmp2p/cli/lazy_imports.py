@@ -16,6 +16,11 @@ LAZY_MODULES = {
     "eth_utils.pydantic": ("CamelModel",),
     "httpx._main": ("main",),  # Pulls in rich and pygments.
     "libp2p.discovery.mdns.mdns": ("MDNSDiscovery", "create_mdns_discovery"),  # Pulls in zeroconf.
+    "libp2p.peer.persistent": tuple(
+        f"create_{mode}_{backend}peerstore"
+        for mode in ("sync", "async")
+        for backend in ("", "sqlite_", "memory_", "leveldb_", "rocksdb_")
+    ),
     "libp2p.security.tls.autotls.acme": ("ACMEClient", "compute_b36_peer_id"),  # This and the next pull in requests.
     "libp2p.security.tls.autotls.broker": ("BrokerClient",),
     "libp2p.transport.websocket.transport": ("WebsocketTransport",),
