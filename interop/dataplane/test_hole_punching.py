@@ -69,6 +69,8 @@ def test_members_that_meet_at_a_relay_send_their_models_directly(tmp_path):
         release(*sites)
         outputs = [app.ends() for app in apps]
         assert len({re.search(r"model (\S+)\n", output)[1] for output in outputs}) == 1
-        assert all(re.search("round [45] relayed 0", output) for output in outputs), outputs
+        for output in outputs:
+            relayed = re.findall(r"round [45] relayed (\d)", output)  # A slow reader of `models` skips rounds.
+            assert "0" in relayed or not relayed, output
         assert min(map(bytes_sent, sites)) > 4 * MODEL_BYTES
         assert bytes_sent(relay) - relayed_before < MODEL_BYTES / 4
