@@ -71,6 +71,7 @@ class MockHub(ThreadingHTTPServer):
         def check(request):
             if not str(request.url).startswith(f"{self.url}/"):
                 pytest.fail(f"{request.url} is not on the mock hub")
+            request.extensions["timeout"] = {}  # The machine's HF_HUB_ETAG_TIMEOUT may be too large for a socket.
 
         client = default_client_factory()
         client.event_hooks["request"].insert(0, check)
@@ -90,7 +91,6 @@ def serve_models(models, user_home, monkeypatch):
             monkeypatch.delenv(name, raising=False)
         settings = {"HF_HUB_CACHE": str(user_home / "hub"), "HF_TOKEN_PATH": str(user_home / "token")}
         settings |= {"ENDPOINT": hub.url, "HF_HUB_OFFLINE": False, "HF_HUB_DISABLE_TELEMETRY": False}
-        settings["HF_HUB_ETAG_TIMEOUT"] = constants.DEFAULT_ETAG_TIMEOUT
         settings["HUGGINGFACE_CO_URL_TEMPLATE"] = hub.url + "/{repo_id}/resolve/{revision}/{filename}"
         for name, value in settings.items():
             monkeypatch.setattr(constants, name, value)
