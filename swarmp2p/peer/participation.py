@@ -60,6 +60,7 @@ class Participation:
         self._codec_advisor = CodecAdvisor(context)
         self._applied_at = trio.current_time()
         self._trained_before = 0.0
+        self._has_saved_results = False
 
     @property
     def membership(self) -> Membership | None:
@@ -106,10 +107,12 @@ class Participation:
                 self._warn_of_members_without_final_model()
                 self._judgments.check_final_model()
                 self._rounds.end()
+                self._has_saved_results = True
                 ctx.notify_change()
                 while self._has_finished():
                     self._rounds.end()  # `rounds` may have resumed it for an order that has been cancelled since.
                     await ctx.wait_for_change()
+                self._has_saved_results = False
                 self._rounds.resume()
 
     def _require_trained_model(self) -> None:
@@ -152,8 +155,8 @@ class Participation:
         return ctx.has_served_final_model and ctx.view.phase is Phase.STOPPED and not self.expects_reopening()
 
     def is_over(self) -> bool:
-        """Return whether the swarm has stopped and no member needs this peer any more."""
-        return self._has_finished() and not self._evaluation.is_busy()
+        """Return whether the swarm has stopped, the learner has its final model, and no member needs this peer any more."""
+        return self._has_saved_results and self._has_finished() and not self._evaluation.is_busy()
 
     def _member_addresses(self) -> list[Address]:
         return [member.address for member in self.context.view.members]

@@ -6,6 +6,7 @@ from safetensors.numpy import load_file
 
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.types import VoteKind
+from swarmp2p.peer.record.final_model import load_final_model
 from swarmp2p.peer.round.best_score import MAX_METRIC_IN_MILLIONTHS, BestScore, to_millionths
 from tests.peer.memory_swarm_support import PATIENT
 from tests.peer.swarm_support import START, Average
@@ -75,6 +76,17 @@ async def test_fixed_data_is_rarely_evaluated_twice(tmp_path, optimum, extra):
         assert await best_after_training(swarm, learner) == optimum
     assert len(learner.evaluated) == 9 + extra
     assert (learner.evaluated[-1], learner.mean[0]) == (9, optimum)
+
+
+async def test_watching_ends_only_once_the_learner_has_the_best_model(tmp_path, monkeypatch):
+    async def load_late(*arguments):
+        await trio.sleep(0.2)
+        await load_final_model(*arguments)
+
+    monkeypatch.setattr("swarmp2p.peer.participation.load_final_model", load_late)
+    async with swarm_of(tmp_path, 3) as swarm:
+        await best_after_training(swarm, learner := Stepping(optimum=1))
+    assert learner.mean[0] == 1
 
 
 async def test_a_stateful_evaluation_never_sees_an_earlier_model(tmp_path):
