@@ -56,7 +56,6 @@ if TYPE_CHECKING:
     from swarmp2p.ml.case_scores import SampleScores
     from swarmp2p.ml.cases import ClassificationResults
     from swarmp2p.ml.privacy.budget import PrivacyBudget
-    from swarmp2p.ml.tabular.patient_split import split_patients
     from swarmp2p.peer import BlockingSwarmPeer, Contribution, Event, Learner, Result, Round, Status, SwarmPeer
     from swarmp2p.peer.auto_learner import AutoLearner
     from swarmp2p.peer.events import MergedModel
@@ -70,6 +69,7 @@ if TYPE_CHECKING:
     from swarmp2p.sandbox.script_info import SwarmInfo, swarm_info
     from swarmp2p.simulation import simulate
     from swarmp2p.statistics.analyses.program import run_statistics
+    from swarmp2p.tables.patient_split import split_patients
 
 __version__ = _VERSION
 
@@ -150,7 +150,7 @@ _MODULE_BY_EXPORTED_NAME = (
         "run_learner": "swarmp2p.sandbox.script_api",
     }
     | dict.fromkeys(("BlockingNestedPeer", "NestedPeer", "Outer"), "swarmp2p.peer.nested")
-    | {"split_patients": "swarmp2p.ml.tabular.patient_split"}
+    | {"split_patients": "swarmp2p.tables.patient_split"}
     | dict.fromkeys(("MemberInfo", "Order"), "swarmp2p.peer.hosting.membership_report")
     | dict.fromkeys(("SwarmInfo", "swarm_info"), "swarmp2p.sandbox.script_info")
     | dict.fromkeys(("run_config", "partition_indices", "read_table"), "swarmp2p.sandbox.script_data")

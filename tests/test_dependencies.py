@@ -29,8 +29,8 @@ EXTRAS = {
     "demo": "swarmp2p/apps/demo/",
     "plot": "swarmp2p/ml/plots.py",
     "report": "swarmp2p/reporting/html_report.py",
-    "tables": "swarmp2p/(ml/tabular/|adapters/table_encoding|project/table_baselines)",
-    "formats": "swarmp2p/ml/tabular/(parquet|readstat_files).py",
+    "tables": "swarmp2p/(tables/|adapters/table_encoding|project/table_baselines)",
+    "formats": "swarmp2p/tables/(parquet|readstat_files).py",
     "statistics": "swarmp2p/statistics/(analyses|report)/",
 }
 """The part of the package that each extra is for. No other part may import the extra's dependencies."""

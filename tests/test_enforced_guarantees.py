@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.statistics_program import BUILTIN_SCRIPT, statistics_merge_rule
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.statistics_program import BUILTIN_SCRIPT, statistics_merge_rule
 from swarmp2p.project.reviews.privacy import privacy_guarantees_section
 from swarmp2p.project.reviews.statistics import adapt_review_to_statistics
 from swarmp2p.studies.proposals.review import STUDY_GUARANTEES

@@ -7,10 +7,10 @@ import pytest
 
 import swarmp2p
 from swarmp2p.cli.run import make_script_runner
-from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.statistics_program import BUILTIN_SCRIPT
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.statistics_program import BUILTIN_SCRIPT
 from swarmp2p.project.reviews import program_kinds as project_kinds
 from swarmp2p.studies.proposals import program_kinds as study_kinds
 

@@ -15,15 +15,15 @@ import pytest
 
 from swarmp2p import BlockingSwarmPeer, ConfigError, simulate
 from swarmp2p.adapters.swarm_access import SwarmAccess
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.toml_output import format_toml
 from swarmp2p.control.terms.draft import KEY_BY_KEYWORD, SettingKey, load_draft
 from swarmp2p.control.terms.manifest_file import build_draft, parse_manifest
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
+from swarmp2p.fleet.founder import FleetNodeOptions, plan_fleet
+from swarmp2p.fleet.tickets import TicketRequest
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
-from swarmp2p.project.fleet import FleetNodeOptions, plan_fleet
-from swarmp2p.project.fleet_tickets import TicketRequest
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox import dry_run
 from swarmp2p.studies.proposals.study_file import proposed_terms_text, warn_of_unproposed_settings
 from swarmp2p.testing.local_swarm import local_terms

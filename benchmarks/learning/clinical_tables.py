@@ -26,7 +26,7 @@ from sklearn.metrics import roc_auc_score
 import swarmp2p
 from benchmarks.learning.public_tables import read_r_dataset
 from swarmp2p.adapters.boosting import BoostingLearner
-from swarmp2p.common.table_program import MASKED_SUMS_RULE
+from swarmp2p.common.rule_spelling import MASKED_SUMS_RULE
 from swarmp2p.ml.boosting.omissions import find_unlearned_inputs
 from swarmp2p.ml.disclosure.questions import Answer, DecisionNeededError
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan

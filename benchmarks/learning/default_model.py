@@ -42,13 +42,13 @@ from sklearn.metrics import r2_score, roc_auc_score
 import swarmp2p
 from benchmarks.learning.public_tables import GENE_TABLES, TABLES, GeneTable, PublicTable
 from swarmp2p.adapters import boosting
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
-from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
 from swarmp2p.peer.options import round_to_two_significant_digits
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.script_drafts import BOOSTING_TEMPLATE, build_script_project_files
 from swarmp2p.sandbox.dry_run import load_project_draft_manifest, placeholder_founder_address
 from swarmp2p.simulation.standard_models import predict_with_standard_models
+from swarmp2p.tables.draft_dictionary import draft_data_dictionary_from_table
 
 MAX_LINEAR_GAP = 0.003
 MAX_MEAN_LOSS = 0.005

@@ -21,7 +21,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from swarmp2p.ml.tabular.reader import table
+from swarmp2p.tables.reader import table
 
 MAX_TIME_RATIO = 3.0
 MAX_MEMORY_RATIO = 1.5

@@ -7,8 +7,8 @@ import pytest
 
 from interop.support.cli_runner import maximize_accuracy
 from swarmp2p.cli.local import new_command
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch, load_project_swarm_settings
 
 PROGRAM = """

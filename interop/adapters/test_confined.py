@@ -22,8 +22,8 @@ from interop.adapters.confined_support import folder as folder
 from interop.support.cli_runner import Site, edit, tickets_of
 from swarmp2p import ClassificationResults, ConfigError, LearnerFailed, SampleScores
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,
     load_project_swarm_settings,

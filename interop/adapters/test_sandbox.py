@@ -23,11 +23,13 @@ import pytest
 from interop.adapters.confined_support import PROGRAM, folder, training_by, tried  # noqa: F401
 from interop.support.cli_runner import Site, edit, wait_until
 from swarmp2p import ConfigError, LearnerFailed
-from swarmp2p.common.project_dir import ACCEPTED_MEMBERSHIP_OFFER_FILE, ProjectDir, save_command_state
+from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE
+from swarmp2p.common.state_files import save_command_state
 from swarmp2p.control.devchain.embedded.process import chain_process
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import SchemaMismatch
 from swarmp2p.ml.merge.tensors import write_weights
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.diagnostics.program_checks import check_project_training_script
 from swarmp2p.project.reviews.sandbox import data_symlink_section, sandbox_section
 from swarmp2p.sandbox import bubblewrap, launcher, requirements
@@ -251,7 +253,7 @@ def test_only_plain_files_reach_results(folder: ProjectDir) -> None:
 
 ONE_APPROVED_BATCH = """
 from pathlib import Path
-from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, load_project_swarm_settings, print_to_stderr
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 folder = ProjectDir(Path.cwd())

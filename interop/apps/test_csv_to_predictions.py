@@ -15,7 +15,7 @@ from swarmp2p.cli import cli
 from swarmp2p.common.ports import free_ports
 from swarmp2p.ml.boosting.model import Stage, read_stage
 from swarmp2p.ml.tabular.scaling import column_means
-from tests.ml.tabular.reader import save
+from tests.tables.reader import save
 
 INSTALL_HINT = r"Install with: .*swarmp2p\[\w+\]"
 

@@ -15,9 +15,10 @@ from interop.support.cli_runner import Site, edit, tickets_of
 from swarmp2p import ConfigError
 from swarmp2p.cli.local import REQUIRED_MODULE_BY_FRAMEWORK
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import BASELINE_METRICS_FILE, read_saved_command_state
+from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.tensors import read_weights
+from swarmp2p.programs.project_dir import BASELINE_METRICS_FILE
 from tests.long_runs import long_cases
 
 

@@ -19,7 +19,8 @@ from interop.support.cli_runner import Site, edit, maximize_accuracy
 from swarmp2p import ConfigError, SchemaMismatch, SwarmError, load_model
 from swarmp2p.cli.local import REQUIRED_MODULE_BY_FRAMEWORK, TABULAR_DATA_FRAMEWORKS
 from swarmp2p.cli.predict import predict_command
-from swarmp2p.common.project_dir import ACCEPTED_MEMBERSHIP_OFFER_FILE, save_command_state
+from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE
+from swarmp2p.common.state_files import save_command_state
 from tests.long_runs import long_cases
 
 RELEASED_TEMPLATE = Path(__file__).parents[2] / "tests/released/template_sklearn_232e26ef.txt"

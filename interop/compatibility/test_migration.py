@@ -12,10 +12,10 @@ from pathlib import Path
 from interop.compatibility.test_released_tables import unpack
 from swarmp2p import read_table
 from swarmp2p.common.home import key_of
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.migration import OLD_ORDERS_FILE, migrate_home
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox.table_migration import migrate_tables
 
 RELEASED = Path(__file__).parents[1] / "released"

@@ -12,9 +12,9 @@ from scipy.special import expit
 from interop.released.make_statistics_project import ARCHIVES
 from interop.released.make_studies import NEUTRAL_HOME, replace_paths
 from interop.support.cli_runner import Site, edit, run_in_process, wait_until
-from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.statistics_program import find_final_model
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.statistics_program import find_final_model
 from swarmp2p.project.diagnostics.program_checks import check_project_training_script
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.statistics.analyses.plan_file import FORMAT_VERSION, AnalysisFiles

@@ -20,8 +20,8 @@ from interop.support.namespaces import Namespace, require_tools
 from swarmp2p import load_model, read_table
 from swarmp2p.adapters.boosted_model import BoostedModel
 from swarmp2p.adapters.boosting import BoostingLearner
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.boosting.model import VERSION, read_version
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.fits.progress import require_trainable_fit
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.sandbox.table_codes import find_undecided_codes

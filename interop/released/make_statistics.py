@@ -6,7 +6,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from swarmp2p import ClassificationResults, SampleScores
-from swarmp2p.common.project_dir import save_command_state
+from swarmp2p.common.state_files import save_command_state
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.ml.detailed_results import DetailedResults
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult

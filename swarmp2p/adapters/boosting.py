@@ -18,8 +18,6 @@ from swarmp2p.adapters.boosting_site import Site
 from swarmp2p.adapters.table_encoding import encode_training_table
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.study_parameters import VALIDATION_PARAMETER
-from swarmp2p.common.table_program import masked_fit_terms
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.linear import Tensors
@@ -46,13 +44,15 @@ from swarmp2p.ml.merge.weights_description import TABLE_METADATA_KEY, WeightsWit
 from swarmp2p.ml.tabular.data_dictionary import normalize_text
 from swarmp2p.ml.tabular.declared_ranges import find_declared_range
 from swarmp2p.ml.tabular.extreme_values import describe_extreme_columns
-from swarmp2p.ml.tabular.patient_split import number_patients
 from swarmp2p.ml.tabular.scaling import FloatArray, ScaledColumn, live_scalers
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.peer.training.update_exposure import find_exposure
+from swarmp2p.programs.study_parameters import VALIDATION_PARAMETER
+from swarmp2p.programs.table_program import masked_fit_terms
 from swarmp2p.sandbox.script_api import get_script_context
 from swarmp2p.sandbox.site_minimum import SiteMinimum, find_site_minimum
+from swarmp2p.tables.patient_split import number_patients
 
 MAX_DEPTH = 10
 _MERGE_RULE_HINT = (

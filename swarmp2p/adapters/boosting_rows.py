@@ -32,8 +32,8 @@ from swarmp2p.ml.disclosure.group_counts import FIRST_CLASS, OUTCOME, Verdict, c
 from swarmp2p.ml.disclosure.sums import PatientGroup, PatientSum
 from swarmp2p.ml.disclosure.training_rows import CheckedRows, TrainingTable, check_design
 from swarmp2p.ml.tabular.extreme_values import MIN_PATIENTS_FOR_SCALING, find_fences, winsorize
-from swarmp2p.ml.tabular.patient_split import split_patients
 from swarmp2p.ml.tabular.scaling import MAX_STANDARD_SCORE, ColumnMoments, FloatArray
+from swarmp2p.tables.patient_split import split_patients
 
 MAX_ROWS_FOR_IMPORTANCE = 500
 _OUTCOME_FENCE_WIDTHS = 3

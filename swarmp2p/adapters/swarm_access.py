@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from swarmp2p.adapters.keywords import NewSwarm
 from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, current_experiment, require_valid_experiment_name
+from swarmp2p.common.file_names import MANIFEST_FILE
 from swarmp2p.common.files import anchor_path, expand_user, write_atomically
-from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError

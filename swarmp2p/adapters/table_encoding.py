@@ -10,8 +10,8 @@ import pandas as pd
 from swarmp2p.adapters.feature_scaler import to_numeric_table
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.disclosure.training_rows import TrainingTable
-from swarmp2p.ml.tabular.patient_split import number_patients
 from swarmp2p.ml.tabular.scaling import FloatArray
+from swarmp2p.tables.patient_split import number_patients
 
 _COLUMNS_HINT = "Pass the columns of the training rows."
 

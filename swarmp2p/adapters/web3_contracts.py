@@ -32,10 +32,10 @@ from web3.providers.base import JSONBaseProvider
 from web3.types import RPCEndpoint, RPCResponse
 
 from swarmp2p import timeouts
+from swarmp2p.common.file_names import MANIFEST_FILE, PEER_HOME_DIR
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import KEY_FILE, read_seat_addresses, use_peer_home_dir
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import MANIFEST_FILE, PEER_HOME_DIR
 from swarmp2p.control.chain.abi_codec import Artefact, contract_addresses_and_abis, load_compiled_contract
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.enrollment import verify_deployed_swarm_contracts

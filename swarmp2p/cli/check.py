@@ -15,12 +15,13 @@ from swarmp2p.cli import options
 from swarmp2p.cli.history_source import HistorySource
 from swarmp2p.cli.home_chain import use_chain
 from swarmp2p.cli.signing import print_result
+from swarmp2p.common.file_names import STUDIES_DIR
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import RECORD_FOLDER
 from swarmp2p.common.platform_support import describe_missing_c_extensions
-from swarmp2p.common.project_dir import STUDIES_DIR, ProjectDir
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.peer.hosting.chain_hint import add_home_hint
+from swarmp2p.programs.project_dir import ProjectDir
 
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
@@ -184,10 +185,10 @@ def _check_fit(manifest: Path, terms: "Manifest", home: Path, view: "View") -> "
 def _check_wait(manifest: Path, terms: "Manifest", home: Path, view: "View") -> "CheckResult | None":
     """Say what the round is waiting for. A missing member is a warning, and any other wait is normal."""
     from swarmp2p.common.member_names import names_file, read_names
+    from swarmp2p.peer.files.home_summary import read_training_summary
     from swarmp2p.peer.files.roster_file import read_roster_names
     from swarmp2p.peer.status.status_file import wait_for_fresh_status
     from swarmp2p.project.diagnostics.check_result import CheckResult
-    from swarmp2p.reporting.home_summary import read_training_summary
     from swarmp2p.reporting.round_wait import RoundWait
 
     names = read_roster_names(home, terms) | read_names(names_file(manifest))

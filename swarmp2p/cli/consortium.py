@@ -25,22 +25,15 @@ from swarmp2p.cli.roster import join_consortium, open_consortium
 from swarmp2p.cli.run import execute_run_command, exit_for_restart_on_error, make_script_runner
 from swarmp2p.cli.signing import resolve_account, sign_document
 from swarmp2p.cli.table_codes import ask_about_codes
+from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE, INITIAL_MODEL_FILE, MANIFEST_FILE, PEER_HOME_DIR
 from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER, key_of
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import (
-    ACCEPTED_MEMBERSHIP_OFFER_FILE,
-    DATA_DIR,
-    INITIAL_MODEL_FILE,
-    MANIFEST_FILE,
-    PEER_HOME_DIR,
-    DashboardStatusMessageWriter,
-    ProjectDir,
-)
-from swarmp2p.common.study_run import refuse_study_run
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.common.urls import redact_url, url_contains_secret
 from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR
 from swarmp2p.core.errors import ConfigError, NotAMember
+from swarmp2p.programs.project_dir import DATA_DIR, DashboardStatusMessageWriter, ProjectDir
+from swarmp2p.programs.study_run import refuse_study_run
 
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest

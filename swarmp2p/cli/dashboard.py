@@ -18,8 +18,8 @@ from swarmp2p.cli.home_chain import probe_members
 from swarmp2p.cli.signing import check_optional_home_directory, print_result
 from swarmp2p.cli.study_results import find_site_page
 from swarmp2p.common.interrupts import run_with_safe_interrupts
-from swarmp2p.common.project_dir import read_dashboard_status_messages
 from swarmp2p.core.errors import ChainUnreachable
+from swarmp2p.programs.project_dir import read_dashboard_status_messages
 
 if TYPE_CHECKING:
     from swarmp2p.reporting.state import ChainOutageHandler, DashboardState

@@ -23,11 +23,12 @@ from swarmp2p.common.default_outputs import (
     staging_path,
 )
 from swarmp2p.common.experiment_names import list_earlier_model_sources
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.common.files import expand_user, require_safe_output_path
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
-from swarmp2p.common.program_kinds import kind_of_model
-from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.program_kinds import kind_of_model
+from swarmp2p.programs.project_dir import DATA_DIR
 
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest

@@ -14,8 +14,8 @@ from swarmp2p.cli.home_chain import use_chain
 from swarmp2p.cli.run import exit_for_restart_on_error, open_peer_and_train_until_stopped
 from swarmp2p.cli.run_output import create_run_output
 from swarmp2p.cli.swarm_selection import choose_manifest
+from swarmp2p.common.file_names import MANIFEST_FILE
 from swarmp2p.common.interrupts import run_with_safe_interrupts
-from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError, HomeLocked
 
@@ -151,10 +151,10 @@ def fleet_command(
     SwarmPeer.create.
     """
     from swarmp2p.common.open_file_limit import raise_open_file_limit
+    from swarmp2p.fleet.founder import FleetNodeOptions, add_tickets_to_running_fleet, can_start_node, plan_fleet
+    from swarmp2p.fleet.orders import FleetOrders, OrderRequest
+    from swarmp2p.fleet.tickets import TicketRequest
     from swarmp2p.peer import SwarmPeer
-    from swarmp2p.project.fleet import FleetNodeOptions, add_tickets_to_running_fleet, can_start_node, plan_fleet
-    from swarmp2p.project.fleet_orders import FleetOrders, OrderRequest
-    from swarmp2p.project.fleet_tickets import TicketRequest
 
     folder, manifest, home = Path(), Path(MANIFEST_FILE), home.expanduser()
     request = TicketRequest([*names, *(f"device-{number + 1}" for number in range(devices or 0))], **ticket_options)

@@ -220,7 +220,7 @@ class HistorySource:
             return self._read_record()
 
     def _read_record(self) -> "Record":
-        from swarmp2p.reporting.home_summary import read_training_summary
+        from swarmp2p.peer.files.home_summary import read_training_summary
 
         record = self._load_record()
         self.uses_record = True

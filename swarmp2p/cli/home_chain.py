@@ -8,7 +8,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
+from swarmp2p.common.file_names import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.peer.hosting.chain_hint import add_home_hint
 

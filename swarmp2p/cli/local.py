@@ -20,19 +20,13 @@ from swarmp2p.cli.simulation import SimulationOptions, simulate_learner
 from swarmp2p.cli.statistics import exact_option, refuse_exact_option
 from swarmp2p.cli.table_codes import ask_about_codes
 from swarmp2p.common.extras import require_package_extra_installed
+from swarmp2p.common.file_names import PEER_HOME_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.common.files import write_text
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.interrupts import run_with_safe_interrupts
-from swarmp2p.common.project_dir import (
-    DATA_DIR,
-    PEER_HOME_DIR,
-    RESULTS_DIR,
-    SIMULATED_RESULTS_DIR,
-    TRAINING_SCRIPT_DIR,
-    ProjectDir,
-)
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import DATA_DIR, RESULTS_DIR, SIMULATED_RESULTS_DIR, ProjectDir
 from swarmp2p.project.script_drafts import BOOSTING_TEMPLATE, REQUIRED_MODULE_BY_FRAMEWORK, TABULAR_DATA_FRAMEWORKS
 
 

@@ -12,10 +12,10 @@ from swarmp2p.cli.console import echo
 from swarmp2p.cli.run import exit_for_restart_on_error, run_peer_for_home
 from swarmp2p.common.home import key_of
 from swarmp2p.common.interrupts import run_with_safe_interrupts
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import HomeLocked
 from swarmp2p.core.types import Address
+from swarmp2p.programs.project_dir import ProjectDir
 
 if TYPE_CHECKING:
     from swarmp2p.peer import SwarmPeer

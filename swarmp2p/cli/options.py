@@ -12,21 +12,21 @@ import click
 from click.core import ParameterSource
 
 from swarmp2p.cli.swarm_selection import choose_manifest, explain_missing_manifest, is_project, resolve_project_home
-from swarmp2p.common.earlier_fits import describe_earlier_fit
-from swarmp2p.common.files import expand_user, require_safe_output_path
-from swarmp2p.common.home import DEFAULT_PEER_HOME_DIR, HOME_ENV_VAR, use_peer_home_dir
-from swarmp2p.common.identity import parse_address
-from swarmp2p.common.project_dir import (
+from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     MANIFEST_FILE,
     PEER_HOME_DIR,
     TRAINING_SCRIPT_DIR,
     TRAINING_SCRIPT_FILE,
-    ProjectDir,
 )
+from swarmp2p.common.files import expand_user, require_safe_output_path
+from swarmp2p.common.home import DEFAULT_PEER_HOME_DIR, HOME_ENV_VAR, use_peer_home_dir
+from swarmp2p.common.identity import parse_address
 from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR, split_endpoints
 from swarmp2p.core.errors import ConfigError, contains_secret
 from swarmp2p.core.types import Address
+from swarmp2p.programs.earlier_fits import describe_earlier_fit
+from swarmp2p.programs.project_dir import ProjectDir
 
 
 class OptionDecorator(Protocol):

@@ -6,7 +6,8 @@ import click
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
-from swarmp2p.common.project_dir import MANIFEST_FILE, PEER_HOME_DIR, TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.file_names import MANIFEST_FILE, PEER_HOME_DIR, TRAINING_SCRIPT_DIR
+from swarmp2p.programs.project_dir import ProjectDir
 
 _home_option = click.option(
     "--home",

@@ -16,8 +16,8 @@ from swarmp2p.cli.statistics import (
     simulate_statistics,
 )
 from swarmp2p.cli.training_report import AuditedSwarm, report_training
-from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR
-from swarmp2p.common.statistics_program import is_builtin_statistics, is_statistics_project
+from swarmp2p.common.file_names import TRAINING_SCRIPT_DIR
+from swarmp2p.programs.statistics_program import is_builtin_statistics, is_statistics_project
 from swarmp2p.project.script_drafts import build_script_project_files
 
 Draft: TypeAlias = tuple[Mapping[str, str | bytes], tuple[str, ...]]

@@ -6,10 +6,11 @@ from pathlib import Path
 import click
 
 from swarmp2p.cli.console import echo
-from swarmp2p.common.files import read_text, read_toml
-from swarmp2p.common.project_dir import DRAFT_MANIFEST_FILE, ProjectDir, write_file_readable_by_others
+from swarmp2p.common.file_names import DRAFT_MANIFEST_FILE
+from swarmp2p.common.files import read_text, read_toml, write_file_readable_by_others
 from swarmp2p.common.toml_output import toml_string
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import ProjectDir
 
 purpose_option = click.option(
     "--purpose",

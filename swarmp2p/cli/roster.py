@@ -11,9 +11,10 @@ from click.core import ParameterSource
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.purpose import settle_purpose
 from swarmp2p.cli.study_helpers import open_store, warn_unless_serving
-from swarmp2p.common.project_dir import MANIFEST_FILE, ProjectDir
+from swarmp2p.common.file_names import MANIFEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.programs.project_dir import ProjectDir
 
 if TYPE_CHECKING:
     from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket

@@ -22,20 +22,14 @@ from swarmp2p.cli.run_output import PlainTextRunOutput, create_run_output
 from swarmp2p.cli.signing import with_max_gas_price
 from swarmp2p.cli.stdin_watcher import stop_when_stdin_closes
 from swarmp2p.common.experiment_names import EXPERIMENT_FILE
+from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE, PEER_HOME_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import key_of
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.invalid_hostnames import InvalidHostnameResolver
 from swarmp2p.common.liveness import mark_running
 from swarmp2p.common.loopback_only import refuse_remote_connections
-from swarmp2p.common.program_kinds import kind_in
-from swarmp2p.common.project_dir import (
-    ACCEPTED_MEMBERSHIP_OFFER_FILE,
-    PEER_HOME_DIR,
-    TRAINING_SCRIPT_DIR,
-    ProjectDir,
-    read_saved_command_state,
-)
+from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import (
     ChainUnreachable,
@@ -47,13 +41,15 @@ from swarmp2p.core.errors import (
     SchemaMismatch,
     SwarmError,
 )
+from swarmp2p.programs.program_kinds import kind_in
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.diagnostics.event_log import record_command, record_peer_events
 
 if TYPE_CHECKING:
+    from swarmp2p.fleet.founder import FleetNodeServices
     from swarmp2p.peer import BestModel, SwarmPeer
     from swarmp2p.peer.hosting.home_description import HomeDescription
     from swarmp2p.peer.nested import Outer
-    from swarmp2p.project.fleet import FleetNodeServices
     from swarmp2p.project.member_background_tasks import MemberNodeServices
     from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
@@ -130,12 +126,12 @@ def make_script_runner(
 def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     """Train the project's script on local data only, which gives a baseline model to compare with."""
     from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
-    from swarmp2p.ml.tabular.script_label import require_one_label
     from swarmp2p.sandbox.dry_run import (
         load_project_swarm_settings,
         print_to_stderr,
         train_local_only_baseline,
     )
+    from swarmp2p.tables.script_label import require_one_label
 
     kind_in(runner.folder.path).require_run_options(alone=True)
     terms = load_project_swarm_settings(runner.folder)

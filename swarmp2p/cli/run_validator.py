@@ -10,10 +10,10 @@ from typing import Any, Protocol
 import trio
 
 from swarmp2p.cli.console import echo
+from swarmp2p.common.file_names import MANIFEST_FILE
 from swarmp2p.common.home import key_of
 from swarmp2p.common.liveness import running_since
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.validator.departure import has_membership_ended, wait_for_handover
 from swarmp2p.control.validator.health import read_chain_health

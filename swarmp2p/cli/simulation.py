@@ -15,18 +15,18 @@ from swarmp2p.cli.learner_loader import call_user_code, import_object
 from swarmp2p.cli.run_output import StatusLine
 from swarmp2p.cli.signing import write_csv
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.platform_support import usable_cpu_count
-from swarmp2p.common.project_dir import (
+from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     DATA_DICTIONARY_FILE,
     DRAFT_MANIFEST_FILE,
     PEER_HOME_DIR,
     TRAINING_SCRIPT_DIR,
-    ProjectDir,
 )
-from swarmp2p.common.table_program import MASKED_SITE_COUNTS, uses_default_model
+from swarmp2p.common.platform_support import usable_cpu_count
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.table_program import MASKED_SITE_COUNTS, uses_default_model
 
 if TYPE_CHECKING:
     from swarmp2p.simulation import History, SimulatedRound

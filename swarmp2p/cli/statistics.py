@@ -14,17 +14,11 @@ from click.core import ParameterSource
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH
 from swarmp2p.cli.report_directory import require_report_directory
-from swarmp2p.common.project_dir import (
-    DATA_DICTIONARY_FILE,
-    DATA_DIR,
-    DRAFT_MANIFEST_FILE,
-    SIMULATED_RESULTS_DIR,
-    TRAINING_SCRIPT_DIR,
-    ProjectDir,
-)
-from swarmp2p.common.statistics_program import ANALYSIS_FILE, find_final_model
-from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, DRAFT_MANIFEST_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import DATA_DIR, SIMULATED_RESULTS_DIR, ProjectDir
+from swarmp2p.programs.statistics_program import ANALYSIS_FILE, find_final_model
+from swarmp2p.programs.study_run import StudyRunSettings
 
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
@@ -59,8 +53,8 @@ def build_statistics_project_files(
     from swarmp2p.statistics.analyses.program import require_statistics_installed
 
     require_statistics_installed()
-    from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
     from swarmp2p.statistics.analyses.drafts import draft_statistics_program, statistics_draft_text
+    from swarmp2p.tables.draft_dictionary import draft_data_dictionary_from_table
 
     drafted = draft_data_dictionary_from_table(data, label, for_statistics=True)
     program, choices = draft_statistics_program(drafted.text, "all", data, ask_for_event)

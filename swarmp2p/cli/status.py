@@ -12,9 +12,9 @@ from swarmp2p.cli.history_source import ContractReader, HistorySource
 from swarmp2p.cli.signing import print_result
 from swarmp2p.cli.status_conditions import WaitCondition
 from swarmp2p.cli.swarm_selection import require_existing_home_if_given
-from swarmp2p.common.job_status import read_job_status
 from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.core.types import Phase, Status
+from swarmp2p.programs.job_status import read_job_status
 
 if TYPE_CHECKING:
     from swarmp2p.core.chain_view import Member, View

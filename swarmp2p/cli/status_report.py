@@ -7,9 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.files import expand_user
-from swarmp2p.common.job_status import read_job_status
 from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.common.program_kinds import kind_in
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.signed_document import format_timestamp
@@ -22,15 +20,17 @@ from swarmp2p.core.training_summary import ModelSummary, TrainingSummary, descri
 from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.ml.boosting.model import Stage
+from swarmp2p.peer.files.home_summary import read_training_summary
 from swarmp2p.peer.files.role_file import KnownRoles
 from swarmp2p.peer.files.roster_file import read_roster_names
 from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.status.member_versions import describe_version_differences
 from swarmp2p.peer.status.status_file import read_connection_paths, wait_for_fresh_status
 from swarmp2p.peer.status.status_text import describe_pace_setter, describe_round_seconds
+from swarmp2p.programs.job_status import read_job_status
+from swarmp2p.programs.program_kinds import kind_in
 from swarmp2p.project.fits.progress import FitProgress
 from swarmp2p.reporting.fit_stage import STAGE_NAMES
-from swarmp2p.reporting.home_summary import read_training_summary
 from swarmp2p.reporting.round_wait import RoundWait
 
 

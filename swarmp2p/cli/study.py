@@ -60,7 +60,7 @@ study_command.add_command(validators_command)
 
 def _write_review(study: "StudyState") -> str:
     """Write a study's first review, and return the text that tells the operator where it is or why there is none."""
-    from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE
+    from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_FILE
     from swarmp2p.project.reviews.approval import ApprovalPrompter
     from swarmp2p.studies.commands import present_review
 
@@ -138,7 +138,7 @@ def new_command(
     With --statistics or --cohort, only the data dictionary is copied. If there is none, or if you pass --dataset
     without --from, a data dictionary is drafted from the dataset's table.
     """
-    from swarmp2p.common.program_kinds import kind_in
+    from swarmp2p.programs.program_kinds import kind_in
     from swarmp2p.studies.commands import create_study
 
     names = sites if sites in (None, "all") else _split_names(str(sites))
@@ -175,7 +175,7 @@ def propose_command(name: str | None, no_sandbox: bool, purpose: str | None = No
     NAME defaults to the study in the current directory. Proposing a study also approves it for this site. If you propose
     it again before all sites have approved, the new proposal replaces the earlier one.
     """
-    from swarmp2p.common.study_run import STUDIES_DIR, STUDY_FILE
+    from swarmp2p.programs.study_run import STUDIES_DIR, STUDY_FILE
     from swarmp2p.studies.commands import propose_study
     from swarmp2p.studies.monitoring.overview import summarize_study
 

@@ -7,16 +7,10 @@ import click
 from click.core import ParameterSource
 
 from swarmp2p.cli.console import echo
+from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE, MANIFEST_FILE, PEER_HOME_DIR, STUDIES_DIR
 from swarmp2p.common.home import KEY_FILE, RECORD_FOLDER, SAVED_MODELS_FOLDER
-from swarmp2p.common.project_dir import (
-    ACCEPTED_MEMBERSHIP_OFFER_FILE,
-    DASHBOARD_STATUS_MESSAGES_FILE,
-    MANIFEST_FILE,
-    PEER_HOME_DIR,
-    STUDIES_DIR,
-    ProjectDir,
-)
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import DASHBOARD_STATUS_MESSAGES_FILE, ProjectDir
 
 _COMMANDS_FOR_ANY_KEY = frozenset(
     "ask balance claim end fund join key prove refund relay stake terms transfer withdraw".split()  # noqa: SIM905

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH
-from swarmp2p.common.project_dir import write_file_readable_by_others
+from swarmp2p.common.files import write_file_readable_by_others
 from swarmp2p.core.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -25,12 +25,13 @@ from swarmp2p.cli.signing import (
     sign_document,
     sign_document_for_contract,
 )
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, key_of
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, TRAINING_SCRIPT_VERSIONS_DIR, ProjectDir
 from swarmp2p.core.errors import BallotRefused, ConfigError, SwarmError, SwarmWaiting, TransactionFailed
 from swarmp2p.core.types import NO_ADDRESS, Address, Phase, VoteKind, iter_bits
+from swarmp2p.programs.project_dir import TRAINING_SCRIPT_VERSIONS_DIR, ProjectDir
 
 if TYPE_CHECKING:
     from swarmp2p.control.chain.contract import SwarmContract
@@ -491,7 +492,7 @@ def _read_summary_for_rollbacks(
         return None
     from swarmp2p.cli.recorded_contract import RecordedContract
     from swarmp2p.control.audit.record_tally import RecordTally
-    from swarmp2p.reporting.home_summary import read_training_summary
+    from swarmp2p.peer.files.home_summary import read_training_summary
 
     async def summarize(contract: ContractReader) -> "TrainingSummary":
         view = await contract.state()

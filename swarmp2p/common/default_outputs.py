@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Literal, TypeAlias
 
 from swarmp2p.common.files import fsync_directory
-from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.core.errors import ConfigError, SwarmError
 
 WRITTEN_FILES_RECORD = "written.json"

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from swarmp2p.common.project_dir import read_saved_command_state
+from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.core.errors import ConfigError
 
 EXPERIMENT_FILE = "experiment.json"

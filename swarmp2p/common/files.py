@@ -602,3 +602,22 @@ def sqlite_disk_full_to_quota_error(path: Path | str, error: BaseException) -> Q
         f"The disk that holds {path} is full: {error}.",
         "Free up disk space, or move the peer's home directory to a larger disk.",
     )
+
+
+def write_file_readable_by_others(path: Path, text: str | bytes | Iterator[str]) -> None:
+    """Write a file atomically, and make it readable by others as far as the umask allows."""
+    with open_atomic_write(path, mode=0o666, temporary=path.with_name(f".{path.name}.part")) as file:
+        for piece in [text] if isinstance(text, str | bytes) else text:
+            file.write(piece.encode() if isinstance(piece, str) else piece)
+
+
+_OS_GENERATED_FILE_PATTERN = re.compile(
+    r".*[:\uf03a](Zone\.Identifier|com\.dropbox\.\w+|SmartScreen|sec\.endpointdlp)|(eh)?thumbs(_vista)?\.db(:.*)?|desktop\.ini"
+    r"|~\$.*|\$RECYCLE\.BIN|System Volume Information|__MACOSX|Icon\r|lost\+found|@eaDir",
+    re.IGNORECASE,
+)
+
+
+def is_os_generated_file(name: str) -> bool:
+    """Return whether an operating system or an office program creates a file of this name by itself, as with `Thumbs.db`."""
+    return _OS_GENERATED_FILE_PATTERN.fullmatch(name) is not None

@@ -4,9 +4,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from swarmp2p.common.experiment_names import EXPERIMENT_FILE, EXPERIMENTS_FOLDER
-from swarmp2p.common.files import read_toml
+from swarmp2p.common.files import read_toml, write_file_readable_by_others
 from swarmp2p.common.locks import locked
-from swarmp2p.common.project_dir import write_file_readable_by_others
 from swarmp2p.common.toml_output import toml_string
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address

@@ -10,7 +10,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 
 MARKER_FILE, _IDENTITY_FILE = "original", "original.json"
 _FS_IOC_GETVERSION = 0x80087601

@@ -15,22 +15,10 @@ import trio
 from multiformats import CID
 
 from swarmp2p.common.default_outputs import ForeignFileAction, install_output, staging_path
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, Home
 from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.common.project_dir import (
-    BASELINE_METRICS_FILE,
-    BASELINE_MODEL_FILE,
-    BEST_MODEL_FILE,
-    INITIAL_MODEL_FILE,
-    MANIFEST_FILE,
-    DashboardStatusMessageWriter,
-    StatusMessageWithHints,
-    command_terminated_message,
-    format_status_message_with_hints,
-    read_saved_command_state,
-)
-from swarmp2p.common.statistics_program import final_model_path
-from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore, ballot_or_invitation_id
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
@@ -45,6 +33,17 @@ from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_server import TicketServer
 from swarmp2p.peer.options import round_to_two_significant_digits as round_to_two_significant_digits
+from swarmp2p.programs.project_dir import (
+    BASELINE_METRICS_FILE,
+    BASELINE_MODEL_FILE,
+    BEST_MODEL_FILE,
+    DashboardStatusMessageWriter,
+    StatusMessageWithHints,
+    command_terminated_message,
+    format_status_message_with_hints,
+)
+from swarmp2p.programs.statistics_program import final_model_path
+from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.fits.decisions import Decisions, NodeOperator
 from swarmp2p.project.fits.progress import FitProgress, describe_next_fit

@@ -17,13 +17,14 @@ from swarmp2p.adapters.migration.settings import AppDescription
 from swarmp2p.adapters.migration.site_files import NODE_CONFIG_FILE
 from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import DATA_DIR, DRAFT_MANIFEST_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
+from swarmp2p.common.file_names import DRAFT_MANIFEST_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.toml_output import toml_string
 from swarmp2p.control.terms.metric_direction import known_direction
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.programs.project_dir import DATA_DIR
 
 APP_DIR = f"{TRAINING_SCRIPT_DIR}/app"
 COPIED_SUFFIXES = (".py", ".toml", ".yaml", ".yml", ".md")

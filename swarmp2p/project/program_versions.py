@@ -17,16 +17,10 @@ from typing import Any
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.file_names import TRAINING_SCRIPT_DIR
 from swarmp2p.common.identity import keccak256, recover_address
 from swarmp2p.common.locks import locked
-from swarmp2p.common.program_kinds import kind_of
-from swarmp2p.common.project_dir import (
-    TRAINING_SCRIPT_DIR,
-    TRAINING_SCRIPT_VERSIONS_DIR,
-    ProjectDir,
-    read_saved_command_state,
-    save_command_state,
-)
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.terms.ballot import MAX_PROPOSAL_LIFETIME_SECONDS, votes_needed
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.manifest import Manifest
@@ -48,6 +42,8 @@ from swarmp2p.dataplane.network.streams import (
     send_request_and_read_response,
     send_with_eof,
 )
+from swarmp2p.programs.program_kinds import kind_of
+from swarmp2p.programs.project_dir import TRAINING_SCRIPT_VERSIONS_DIR, ProjectDir
 
 _log = logging.getLogger(__name__)
 

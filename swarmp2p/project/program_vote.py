@@ -12,18 +12,11 @@ from functools import partial
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.common.program_kinds import kind_of
-from swarmp2p.common.project_dir import (
-    COMPLIANCE_REVIEW_FILE,
-    INITIAL_MODEL_FILE,
-    MANIFEST_FILE,
-    TRAINING_SCRIPT_DIR,
-    format_status_message_with_hints,
-)
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
@@ -31,10 +24,11 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, Training
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
 from swarmp2p.core.errors import ConfigError, ContentUnavailable, HomeLocked
 from swarmp2p.core.messages import ProgramChange
-from swarmp2p.ml.tabular.script_label import require_one_label
 from swarmp2p.peer.chain.chain_watcher import ChainWatcher
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
 from swarmp2p.peer.options import PeerOptions
+from swarmp2p.programs.program_kinds import kind_of
+from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_FILE, format_status_message_with_hints
 from swarmp2p.project.diagnostics.program_checks import can_check_before_approval, require_runnable_script
 from swarmp2p.project.member_background_tasks import (
     SCRIPT_CHANGE_POLL_INTERVAL,
@@ -45,6 +39,7 @@ from swarmp2p.project.program_versions import ScriptChangeSignatureTally, Traini
 from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.reviews.document import SCRIPT_CHANGE_REVIEW_KIND, build_script_change_review
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+from swarmp2p.tables.script_label import require_one_label
 
 SCRIPT_PROPOSAL_ARRIVAL_TIMEOUT = 20.0
 """Seconds to wait for a change that other members know of to arrive. It is halved if a node is already running."""

@@ -3,10 +3,10 @@
 from dataclasses import replace
 from pathlib import Path
 
-from swarmp2p.common.study_run import RoundLog, StudyRunSettings, max_repeated_rounds
 from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.round.masking import masking_group_public_keys
+from swarmp2p.programs.study_run import RoundLog, StudyRunSettings, max_repeated_rounds
 
 
 class RoundGate:

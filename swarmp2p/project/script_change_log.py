@@ -4,9 +4,10 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.common.project_dir import TRAINING_SCRIPT_VERSIONS_DIR, read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.program_bundle import TrainingScriptChangeProposal
+from swarmp2p.programs.project_dir import TRAINING_SCRIPT_VERSIONS_DIR
 from swarmp2p.project.program_versions import ScriptChangeSignatureTally, TrainingScriptStore
 from swarmp2p.reporting.model_provenance import TrainingScriptChange
 

@@ -5,9 +5,8 @@ from importlib import resources
 from pathlib import Path
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import (
+from swarmp2p.common.file_names import (
     DATA_DICTIONARY_FILE,
-    DATA_DIR,
     DRAFT_MANIFEST_FILE,
     TRAINING_SCRIPT_DIR,
     TRAINING_SCRIPT_FILE,
@@ -15,6 +14,7 @@ from swarmp2p.common.project_dir import (
 from swarmp2p.common.toml_output import toml_string
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import parse_data_dictionary_text
+from swarmp2p.programs.project_dir import DATA_DIR
 
 REQUIRED_MODULE_BY_FRAMEWORK = {
     name: name for name in ("numpy", "sklearn", "torch", "transformers", "lightning", "keras", "monai")
@@ -103,7 +103,7 @@ def _build_tabular_data_project_files(
     """Return the files of a project that trains on the table `data`, keyed by path, and notes to show to the user."""
     require_package_extra_installed("tables", "pandas")
     from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT, SWARM_PURPOSE_PLACEHOLDER_PREFIX
-    from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
+    from swarmp2p.tables.draft_dictionary import draft_data_dictionary_from_table
 
     drafted = draft_data_dictionary_from_table(data, label)
     fields = {column.name: column for column in parse_data_dictionary_text(drafted.text).fields}

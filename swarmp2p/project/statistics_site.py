@@ -6,19 +6,15 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from swarmp2p.common.file_names import MANIFEST_FILE, TRAINING_SCRIPT_DIR
+from swarmp2p.common.files import write_file_readable_by_others
 from swarmp2p.common.home import key_of
 from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.common.project_dir import (
-    MANIFEST_FILE,
-    RESULTS_DIR,
-    TRAINING_SCRIPT_DIR,
-    ProjectDir,
-    write_file_readable_by_others,
-)
-from swarmp2p.common.statistics_program import ANALYSIS_FILE, SITE_WARNINGS_FILE
-from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import RESULTS_DIR, ProjectDir
+from swarmp2p.programs.statistics_program import ANALYSIS_FILE, SITE_WARNINGS_FILE
+from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.sandbox.untrusted_output import prefixed_script_output_lines

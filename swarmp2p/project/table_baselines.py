@@ -7,18 +7,19 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE, ProjectDir
-from swarmp2p.common.study_parameters import load_script_parameters
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.ml.cases import ClassificationResults
-from swarmp2p.ml.tabular import reader
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
-from swarmp2p.ml.tabular.patient_split import split_patients
-from swarmp2p.ml.tabular.patient_table import read_patient_table
 from swarmp2p.peer.options import round_to_two_significant_digits
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.study_parameters import load_script_parameters
 from swarmp2p.sandbox.script_data import add_column_for_member_partitioning, find_project_table
 from swarmp2p.simulation.data import Metrics
 from swarmp2p.simulation.partitions import partition_data
 from swarmp2p.simulation.standard_models import predict_with_standard_models
+from swarmp2p.tables import reader
+from swarmp2p.tables.patient_split import split_patients
+from swarmp2p.tables.patient_table import read_patient_table
 
 _TEMPLATE_SPLIT = "= split_patients(patients.index, fold=fold, folds=folds, one_test_row=True)"
 

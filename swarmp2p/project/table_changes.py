@@ -5,11 +5,12 @@ import logging
 from contextlib import suppress
 from pathlib import Path
 
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE
 from swarmp2p.common.files import write_atomically
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, ProjectDir
-from swarmp2p.common.table_program import uses_default_model
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.table_program import uses_default_model
 from swarmp2p.sandbox.script_data import find_project_table
 
 TABLE_DIGEST_FILE = "table.sha256"

@@ -12,19 +12,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from swarmp2p.common.earlier_fits import describe_earlier_fit
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import (
-    BASELINE_MODEL_FILE,
-    BEST_MODEL_FILE,
-    DATA_DICTIONARY_FILE,
-    DATA_DIR,
-    PEER_HOME_DIR,
-    TRAINING_SCRIPT_DIR,
-    TRAINING_SCRIPT_FILE,
-    ProjectDir,
-)
-from swarmp2p.common.statistics_program import find_final_model
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, PEER_HOME_DIR, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch
@@ -32,11 +21,13 @@ from swarmp2p.ml.merge.tensors import read_schema, read_weights, require_weights
 from swarmp2p.ml.personal_layers import require_complete_model
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, read_data_dictionary, read_site_settings
 from swarmp2p.ml.tabular.scaling import ScaledColumn
-from swarmp2p.ml.tabular.script_label import with_script_label
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
 from swarmp2p.peer.files.personal_weights import PersonalWeightsFile
 from swarmp2p.peer.files.saved_models import differs_from_best
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
+from swarmp2p.programs.earlier_fits import describe_earlier_fit
+from swarmp2p.programs.project_dir import BASELINE_MODEL_FILE, BEST_MODEL_FILE, DATA_DIR, ProjectDir
+from swarmp2p.programs.statistics_program import find_final_model
 from swarmp2p.project.default_script import is_default_script
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.program_kinds import kind_of
@@ -52,6 +43,7 @@ from swarmp2p.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT
 from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.sandbox.table_migration import migrate_tables
 from swarmp2p.sandbox.untrusted_output import mark_model_error_text_as_untrusted
+from swarmp2p.tables.script_label import with_script_label
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -103,8 +95,8 @@ class TrainedModel:
                 f"Invalid type for `table`: expected a path, got {type(table).__name__}.",
                 "Pass the path of a table file. Save a DataFrame first, as in `frame.to_csv('new.csv', index=False)`.",
             )
-        from swarmp2p.ml.tabular.prediction_table import read_prediction_table
-        from swarmp2p.ml.tabular.training_ranges import compare_with_training
+        from swarmp2p.tables.prediction_table import read_prediction_table
+        from swarmp2p.tables.training_ranges import compare_with_training
 
         path = Path(table).expanduser()
         migrate_tables(self._runner.folder, self._runner.home)
@@ -156,7 +148,7 @@ class TrainedModel:
 
     def _read_analyzed_tables(self, dictionary: DataDictionary, new: Path) -> list["DataFrame"]:
         """Return the site's table, if it is still readable. A built-in or default model can predict without it."""
-        from swarmp2p.ml.tabular import reader
+        from swarmp2p.tables import reader
 
         folder = self._runner.folder
         with suppress(ConfigError), reader.silence_table_read_warnings():
@@ -168,7 +160,7 @@ class TrainedModel:
         return []
 
     def _predict_in_script(self, rows: "DataFrame", path: Path) -> tuple["DataFrame", NDArray[Any]]:
-        from swarmp2p.ml.tabular.dataframe_serialization import write_table_json
+        from swarmp2p.tables.dataframe_serialization import write_table_json
 
         with closing(ScratchDirectory(self._runner.home / SCRATCH_DIR)) as scratch:
             write_table_json(rows, scratch.path / PREDICTION_INPUT_FILE)
@@ -200,7 +192,7 @@ class TrainedModel:
 
         Log a warning if both exist and differ.
         """
-        from swarmp2p.ml.tabular.reader import find_site_settings
+        from swarmp2p.tables.reader import find_site_settings
 
         folder = self._runner.folder
         site_file, adjacent_file = (
@@ -226,7 +218,7 @@ def _predict_with_boosted_model(
     model: "BoostedModel", rows: "DataFrame", tables: Sequence["DataFrame"]
 ) -> tuple["DataFrame", NDArray[Any]]:
     """Return the predictions, and the comparison of the rows with the training tables that are still there."""
-    from swarmp2p.ml.tabular.training_ranges import compare_with_training
+    from swarmp2p.tables.training_ranges import compare_with_training
 
     values = model.predict_proba(rows) if model.classes_ else model.predict(rows)
     predictions = tabulate_predictions([*map(str, model.classes_)] or None, values, len(rows))

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.core.errors import QuotaExceeded, SwarmError
 
 MODEL_METRICS_FILE = "metrics.json"

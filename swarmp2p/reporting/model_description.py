@@ -7,16 +7,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.home import CONTENT_STORE_FOLDER
-from swarmp2p.common.project_dir import (
-    BEST_MODEL_FILE,
-    DATA_DICTIONARY_FILE,
-    STATEFUL_BEST_MODEL_FILE,
-    TRAINING_SCRIPT_DIR,
-    TRAINING_SCRIPT_FILE,
-    TRAINING_SCRIPT_VERSIONS_DIR,
-)
-from swarmp2p.common.table_program import uses_default_model
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, compute_data_dictionary_bundle_cid
 from swarmp2p.control.terms.summary import join_with_and
@@ -30,11 +22,13 @@ from swarmp2p.ml.merge.buffers import parse_json_string_list
 from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.weights_description import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, parse_data_dictionary_text
-from swarmp2p.ml.tabular.script_label import with_script_label
+from swarmp2p.programs.project_dir import BEST_MODEL_FILE, STATEFUL_BEST_MODEL_FILE, TRAINING_SCRIPT_VERSIONS_DIR
+from swarmp2p.programs.table_program import uses_default_model
 from swarmp2p.reporting.fitted_model import FittedModel
 from swarmp2p.reporting.model_kind import UNKNOWN_MODEL_KIND, describe_model_kind
 from swarmp2p.reporting.site_tables import EMPTY_CELL
 from swarmp2p.reporting.tables import DisplayTable
+from swarmp2p.tables.script_label import with_script_label
 
 MAX_LISTED_NAMES = 12
 """The number of tensors, classes or categories above which only their number is given."""

@@ -14,13 +14,7 @@ import trio
 from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT
 from swarmp2p.common.identity import Key
 from swarmp2p.common.member_names import read_names
-from swarmp2p.common.program_kinds import kind_in
-from swarmp2p.common.project_dir import (
-    BASELINE_METRICS_FILE,
-    StatusMessageWithHints,
-    read_dashboard_status_messages,
-    read_saved_command_state,
-)
+from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.control.audit.chain_data import SwarmStateAndHistory
 from swarmp2p.control.audit.record import Record
 from swarmp2p.control.chain.contract import SwarmContract
@@ -45,6 +39,8 @@ from swarmp2p.peer.files.role_file import KnownRoles
 from swarmp2p.peer.files.roster_file import read_earlier_training, read_roster_names
 from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.status.status_file import NodeState, read_node_state, read_status
+from swarmp2p.programs.program_kinds import kind_in
+from swarmp2p.programs.project_dir import BASELINE_METRICS_FILE, StatusMessageWithHints, read_dashboard_status_messages
 from swarmp2p.reporting.fit_stage import read_saved_stage
 from swarmp2p.reporting.history import SwarmHistory
 from swarmp2p.reporting.local_metrics import read_local_metrics

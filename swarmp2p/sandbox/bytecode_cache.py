@@ -7,8 +7,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from swarmp2p.common.locks import locked, open_locked
-from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.study_isolation import StudyIsolation
 

@@ -13,9 +13,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.file_names import PEER_HOME_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.file_detection import detect_file_kind
+from swarmp2p.programs.project_dir import DATA_DIR, RESULTS_DIR, ProjectDir
 from swarmp2p.sandbox.site_settings import find_linked_settings
 from swarmp2p.sandbox.study_isolation import StudyIsolation
 

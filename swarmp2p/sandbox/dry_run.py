@@ -18,26 +18,15 @@ import numpy as np
 from multiformats import CID
 
 from swarmp2p.common.default_outputs import install_output, staging_path
-from swarmp2p.common.program_kinds import kind_in, kind_of
-from swarmp2p.common.project_dir import (
+from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
-    BASELINE_METRICS_FILE,
-    BASELINE_MODEL_FILE,
-    DATA_DIR,
     DRAFT_MANIFEST_FILE,
     INITIAL_MODEL_FILE,
     MANIFEST_FILE,
     PEER_HOME_DIR,
-    RESULTS_DIR,
-    SIMULATED_RESULTS_DIR,
     TRAINING_SCRIPT_DIR,
-    ProjectDir,
-    read_saved_command_state,
-    save_command_state,
 )
-from swarmp2p.common.study_parameters import load_script_parameters
-from swarmp2p.common.study_run import StudyRunSettings
-from swarmp2p.common.table_program import MASKED_SITE_COUNTS, uses_default_model
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.common.terminal import print_lines
 from swarmp2p.control.terms.draft import Draft, Layer, warn_of_unused
 from swarmp2p.control.terms.manifest import Manifest
@@ -54,12 +43,23 @@ from swarmp2p.ml.metrics import format_count
 from swarmp2p.ml.privacy.run_share import RunShare, SharedBudget
 from swarmp2p.ml.privacy.trial import UnchargedSpending
 from swarmp2p.ml.tabular.data_dictionary import PRIVACY_LEDGER_SETTING_KEY
-from swarmp2p.ml.tabular.script_label import require_one_label
 from swarmp2p.ml.tabular.site_schema import read_site_file
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.training.agreed_epsilon import require_private_learner
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
+from swarmp2p.programs.program_kinds import kind_in, kind_of
+from swarmp2p.programs.project_dir import (
+    BASELINE_METRICS_FILE,
+    BASELINE_MODEL_FILE,
+    DATA_DIR,
+    RESULTS_DIR,
+    SIMULATED_RESULTS_DIR,
+    ProjectDir,
+)
+from swarmp2p.programs.study_parameters import load_script_parameters
+from swarmp2p.programs.study_run import StudyRunSettings
+from swarmp2p.programs.table_program import MASKED_SITE_COUNTS, uses_default_model
 from swarmp2p.sandbox import bubblewrap
 from swarmp2p.sandbox.bytecode_cache import bytecode_cache_name
 from swarmp2p.sandbox.devices import ScriptDevices
@@ -84,6 +84,7 @@ from swarmp2p.simulation.gpus import gpu_variables, select_gpus, visible_gpus
 from swarmp2p.simulation.history import History, SimulatedRound
 from swarmp2p.simulation.partitions import DEFAULT_MEMBER_COUNT
 from swarmp2p.simulation.settings import SIMULATED_KEYS, SIZE_KEYS, SimulationSettings
+from swarmp2p.tables.script_label import require_one_label
 
 _log = logging.getLogger(__name__)
 

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import IO
 
 from swarmp2p.common.child_environment import environment_without_node_secrets
-from swarmp2p.common.job_status import JobStatusFile
-from swarmp2p.common.project_dir import RESULTS_DIR
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.job_status import JobStatusFile
+from swarmp2p.programs.project_dir import RESULTS_DIR
 from swarmp2p.sandbox.host_channel import ModelExporter, PrivacyLedgerService, ScriptFailure
 from swarmp2p.sandbox.ipc import ChannelClosedError, JsonIpcMessage
 from swarmp2p.sandbox.job_protocol import (

@@ -29,7 +29,7 @@ from functools import cache
 from pathlib import Path
 from typing import IO, Any
 
-from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox.ipc import JsonIpcMessage
 from swarmp2p.sandbox.process import ScriptRunConfig
 

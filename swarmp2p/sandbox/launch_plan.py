@@ -8,8 +8,9 @@ from enum import Enum, auto
 from glob import glob
 from pathlib import Path
 
-from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.file_names import PEER_HOME_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import DATA_DIR, RESULTS_DIR, ProjectDir
 from swarmp2p.sandbox import host_paths, seccomp
 from swarmp2p.sandbox.data_symlinks import (
     DataDirectoryScanResult,

@@ -54,8 +54,8 @@ def handle_prediction_request(
     predict = predict or _default_predictor(learner, tables)
     if predict is None:
         return Predictions()
-    from swarmp2p.ml.tabular.dataframe_serialization import read_table_json
-    from swarmp2p.ml.tabular.training_ranges import compare_with_training
+    from swarmp2p.tables.dataframe_serialization import read_table_json
+    from swarmp2p.tables.training_ranges import compare_with_training
 
     table = read_table_json(rows)
     scaled = [column for scaler in live_scalers for column in scaler.describe_columns()]
@@ -90,7 +90,7 @@ def _default_predictor(learner: Learner, tables: Sequence["DataFrame"]) -> Predi
     """
     if (table_predictor := LearnerCapabilities(learner).table_predictor) is None:
         return None
-    from swarmp2p.ml.tabular.dataframe_serialization import are_all_samples_in_table
+    from swarmp2p.tables.dataframe_serialization import are_all_samples_in_table
 
     predict, x, targets = table_predictor()
     if not any(are_all_samples_in_table(table, x, targets) for table in tables):
@@ -148,7 +148,7 @@ def read_predictions_and_verdicts(
     classes: list[str] | None, file: Path, rows: "DataFrame"
 ) -> tuple["DataFrame", NDArray[Any]]:
     """Validate a script's output like `read_predictions`, and also return its result of `compare_with_training`."""
-    from swarmp2p.ml.tabular.training_ranges import UNCHECKED, VERDICTS
+    from swarmp2p.tables.training_ranges import UNCHECKED, VERDICTS
 
     predictions = rows[[]].assign(**read_predictions(classes, file, len(rows)))
     verdicts = np.array(read_weights(file).get(_VERDICTS_TENSOR, np.full(rows.shape, UNCHECKED)))

@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import fsync_file
 from swarmp2p.common.locks import open_locked
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.pretrained_models import (
     DATA_ONLY_SUFFIXES,

@@ -11,10 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any, NoReturn
 
-from swarmp2p.common.project_dir import PEER_HOME_DIR, TRAINING_SCRIPT_DIR, ProjectDir
-from swarmp2p.common.study_run import find_study_site
+from swarmp2p.common.file_names import PEER_HOME_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.study_run import find_study_site
 
 MODEL_LIST_FILE, MODEL_LIST_VERSION = "pretrained-models.toml", 1
 MODEL_LIST_PATH = f"{TRAINING_SCRIPT_DIR}/{MODEL_LIST_FILE}"

@@ -16,10 +16,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
-from swarmp2p.common.earlier_fits import count_earlier_fits
-from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.file_names import PEER_HOME_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.common.terminal import print_lines
 from swarmp2p.ml.tabular.site_schema import APPTAINER
+from swarmp2p.programs.earlier_fits import count_earlier_fits
+from swarmp2p.programs.project_dir import DATA_DIR, RESULTS_DIR, ProjectDir
 from swarmp2p.sandbox import apptainer, bubblewrap, host_paths, launch_plan
 from swarmp2p.sandbox.bytecode_cache import use_bytecode_cache
 from swarmp2p.sandbox.host_channel import (

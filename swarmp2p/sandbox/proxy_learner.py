@@ -223,7 +223,7 @@ class TrainingScriptProxyLearner:
         """Ask the script to apply its current model to new rows.
 
         Args:
-            rows: A file that `swarmp2p.ml.tabular.dataframe_serialization.write_table_json` has written.
+            rows: A file that `swarmp2p.tables.dataframe_serialization.write_table_json` has written.
             read: A function that validates the script's class names and a private copy of its output file. It raises
                 `ValueError` if they are invalid.
 

@@ -23,9 +23,10 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import NoReturn
 
-from swarmp2p.common.project_dir import DATA_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
+from swarmp2p.common.file_names import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.tracebacks import strip_library_frames
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
+from swarmp2p.programs.project_dir import DATA_DIR, RESULTS_DIR
 from swarmp2p.sandbox.host_channel import ScriptFailure
 from swarmp2p.sandbox.messages import Done, ReportFailure
 from swarmp2p.sandbox.pretrained_errors import explain_unlisted_model, refuse_unlisted_models

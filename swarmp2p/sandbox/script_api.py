@@ -19,9 +19,8 @@ from typing import Any, Self, cast
 
 from multiformats import CID
 
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.common.files import open_atomic_write
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
-from swarmp2p.common.study_parameters import load_script_parameters
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
@@ -54,6 +53,8 @@ from swarmp2p.peer.metric_choice import require_named_result
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.training.learner_capabilities import LEARNER_PRIVACY_METHOD_NAMES as LEARNER_PRIVACY_METHOD_NAMES
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
+from swarmp2p.programs.project_dir import RESULTS_DIR, ProjectDir
+from swarmp2p.programs.study_parameters import load_script_parameters
 from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.devices import find_visible_devices
 from swarmp2p.sandbox.dry_run import StandaloneTrainingThread, load_project_swarm_settings

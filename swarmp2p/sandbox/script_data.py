@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, DATA_DIR, TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.rng import seed_all
 from swarmp2p.ml.tabular.data_dictionary import (
@@ -21,6 +21,7 @@ from swarmp2p.ml.tabular.data_dictionary import (
     read_data_dictionary,
     read_site_settings,
 )
+from swarmp2p.programs.project_dir import DATA_DIR, ProjectDir
 from swarmp2p.sandbox.script_api import get_script_context
 from swarmp2p.simulation.partitions import partition_data
 
@@ -63,9 +64,9 @@ def read_table(
         ConfigError: If the table does not match the dictionary. The message names the row, the column and the value.
     """
     require_package_extra_installed("tables", "pandas")
-    from swarmp2p.ml.tabular import reader
-    from swarmp2p.ml.tabular.patient_split import renumber_patients
-    from swarmp2p.ml.tabular.patient_table import read_patient_table
+    from swarmp2p.tables import reader
+    from swarmp2p.tables.patient_split import renumber_patients
+    from swarmp2p.tables.patient_table import read_patient_table
 
     read = read_patient_table if by_patient else None
     context = get_script_context()
@@ -101,7 +102,7 @@ def add_column_for_member_partitioning(
 
     The shared column schema (the data dictionary) leaves out such a site column, because it is not a predictor.
     """
-    from swarmp2p.ml.tabular import reader
+    from swarmp2p.tables import reader
 
     match = re.fullmatch(r"by_column;column=([^;]+)", partition or "")
     if match is None:

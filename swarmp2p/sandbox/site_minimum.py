@@ -5,12 +5,13 @@ import json
 import os
 from dataclasses import dataclass, replace
 
-from swarmp2p.common.project_dir import DATA_DIR, TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.file_names import TRAINING_SCRIPT_DIR
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME, read_site_file
+from swarmp2p.programs.project_dir import DATA_DIR, ProjectDir
 from swarmp2p.sandbox.script_api import get_script_context
 
 

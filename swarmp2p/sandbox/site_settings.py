@@ -10,15 +10,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from swarmp2p.common.file_names import PEER_HOME_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.common.files import expand_user
-from swarmp2p.common.project_dir import (
-    DATA_DIR,
-    PEER_HOME_DIR,
-    RESULTS_DIR,
-    SIMULATED_RESULTS_DIR,
-    TRAINING_SCRIPT_DIR,
-    ProjectDir,
-)
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.site_schema import (
     BUBBLEWRAP,
@@ -28,6 +21,7 @@ from swarmp2p.ml.tabular.site_schema import (
     read_site_file,
 )
 from swarmp2p.ml.tabular.toml_keys import Key, snake_case, validate_table, with_defaults
+from swarmp2p.programs.project_dir import DATA_DIR, RESULTS_DIR, SIMULATED_RESULTS_DIR, ProjectDir
 from swarmp2p.sandbox.limits import RESOURCE_LIMIT_DEFINITIONS
 
 _log = logging.getLogger(__name__)

@@ -14,8 +14,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.common.project_dir import RESULTS_DIR
 from swarmp2p.ml.tabular.site_schema import APPTAINER
+from swarmp2p.programs.project_dir import RESULTS_DIR
 from swarmp2p.sandbox import apptainer, bubblewrap, launcher, seccomp
 from swarmp2p.sandbox.data_symlinks import DataDirectoryScanResult
 from swarmp2p.sandbox.launch_plan import SANDBOX_PYTHON_PACKAGES_DIR, MountSource, SandboxPlan

@@ -6,13 +6,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, ProjectDir
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, read_data_dictionary, read_site_settings
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
+from swarmp2p.programs.project_dir import ProjectDir
 
 if TYPE_CHECKING:
-    from swarmp2p.ml.tabular.suspicions import Suspicion
+    from swarmp2p.tables.suspicions import Suspicion
 
 
 def find_undecided_codes(folder: ProjectDir) -> list[tuple[Path, "Suspicion"]]:
@@ -27,7 +28,7 @@ def inspect_tables(folder: ProjectDir) -> Iterator[tuple[Path, list["Suspicion"]
         require_package_extra_installed("tables", "pandas")
     except ConfigError:
         return
-    from swarmp2p.ml.tabular import reader
+    from swarmp2p.tables import reader
 
     for path in folder.own_data:
         with suppress(ConfigError):

@@ -12,25 +12,22 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.locks import locked
-from swarmp2p.common.project_dir import (
+from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
-    BASELINE_METRICS_FILE,
     DATA_DICTIONARY_FILE,
-    DATA_DIR,
     PEER_HOME_DIR,
     STUDIES_DIR,
     TRAINING_SCRIPT_DIR,
-    ProjectDir,
-    read_saved_command_state,
-    save_command_state,
 )
-from swarmp2p.common.study_run import find_study_site
+from swarmp2p.common.locks import locked
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import read_site_settings
-from swarmp2p.ml.tabular.decisions import store_decision, store_encoding
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
+from swarmp2p.programs.project_dir import BASELINE_METRICS_FILE, DATA_DIR, ProjectDir
+from swarmp2p.programs.study_run import find_study_site
 from swarmp2p.sandbox.table_codes import inspect_tables
+from swarmp2p.tables.decisions import store_decision, store_encoding
 
 _log = logging.getLogger(__name__)
 
@@ -92,7 +89,7 @@ def _store_encodings(folder: ProjectDir) -> bool:
         require_package_extra_installed("tables", "pandas")
     except ConfigError:
         return False
-    from swarmp2p.ml.tabular.reader import find_site_settings, is_text_table
+    from swarmp2p.tables.reader import find_site_settings, is_text_table
 
     for path in filter(is_text_table, tables):
         file = find_site_settings(path) or path.with_name(SITE_SETTINGS_FILENAME)
@@ -110,7 +107,7 @@ def _store_encodings(folder: ProjectDir) -> bool:
 
 
 def _is_table_in(path: Path, encoding: str) -> bool:
-    from swarmp2p.ml.tabular.encodings import utf8_chunks
+    from swarmp2p.tables.encodings import utf8_chunks
 
     with suppress(ConfigError):
         has_rows = False

@@ -21,8 +21,8 @@ from typing import Any
 import numpy as np
 
 from swarmp2p.common.files import open_atomic_write, write_atomically
-from swarmp2p.common.project_dir import RESULTS_DIR
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import RESULTS_DIR
 
 _log = logging.getLogger(__name__)
 

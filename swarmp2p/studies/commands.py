@@ -6,26 +6,23 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from swarmp2p.common.files import read_text
-from swarmp2p.common.locks import locked
-from swarmp2p.common.project_dir import (
+from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
-    COMPLIANCE_REVIEW_FILE,
-    DATA_DIR,
     DRAFT_MANIFEST_FILE,
     PEER_HOME_DIR,
     TRAINING_SCRIPT_DIR,
-    ProjectDir,
-    save_command_state,
-    write_file_readable_by_others,
 )
-from swarmp2p.common.study_run import DATASETS_DIR, STUDIES_DIR, STUDY_FILE
+from swarmp2p.common.files import read_text, write_file_readable_by_others
+from swarmp2p.common.locks import locked
+from swarmp2p.common.state_files import save_command_state
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded
 from swarmp2p.ml.merge.registry import require_current_rule
+from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_FILE, DATA_DIR, ProjectDir
+from swarmp2p.programs.study_run import DATASETS_DIR, STUDIES_DIR, STUDY_FILE
 from swarmp2p.project.diagnostics.program_checks import require_runnable_script
 from swarmp2p.project.reviews import program_kinds
 from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory

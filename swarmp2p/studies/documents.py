@@ -21,13 +21,13 @@ from pydantic import (
 )
 
 from swarmp2p.common.identity import Key
-from swarmp2p.common.study_parameters import VALIDATION_PARAMETER
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.signed_json import canonical_json, recover_json_signer, sign_json
 from swarmp2p.control.validator.program import GENESIS_PATTERN, MIN_VALIDATORS
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult
+from swarmp2p.programs.study_parameters import VALIDATION_PARAMETER
 
 DOCUMENT_FORMAT_VERSION = 1
 MAX_STUDY_BYTES, MAX_DOCUMENT_BYTES = 1 << 20, 1 << 16

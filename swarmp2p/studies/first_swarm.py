@@ -10,12 +10,12 @@ from functools import partial
 import trio
 
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.statistics_program import final_model_path, find_final_model
 from swarmp2p.control.audit.record import load_record, record_path
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.dataplane.relay.loopback import LOOPBACK
 from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.statistics_program import final_model_path, find_final_model
 from swarmp2p.studies.chain.departure import chain_to_run
 from swarmp2p.studies.chain.service import wait_for_first_swarms_chain
 from swarmp2p.studies.context import ServiceContext

@@ -9,7 +9,7 @@ import time
 from collections.abc import Collection
 
 from swarmp2p.common.restore_detection import mark_as_original, was_restored
-from swarmp2p.common.study_run import RoundLog
+from swarmp2p.programs.study_run import RoundLog
 from swarmp2p.studies.documents import MAX_CLOCK_DIFFERENCE, SiteId
 from swarmp2p.studies.state import Attempt, RunState, StudyState, list_studies
 from swarmp2p.studies.store import DocumentStore

@@ -3,11 +3,11 @@
 import math
 from pathlib import Path
 
-from swarmp2p.common.study_run import DATASETS_DIR
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.ledger import Ledger
 from swarmp2p.ml.privacy.run_share import spent_epsilon
+from swarmp2p.programs.study_run import DATASETS_DIR
 from swarmp2p.studies.site import DEFAULT_DATASET, SITE_SETTINGS_FILE, Site
 from swarmp2p.studies.state import list_studies
 from swarmp2p.studies.store import DocumentStore

@@ -9,9 +9,9 @@ from functools import partial
 
 import trio
 
+from swarmp2p.common.file_names import MANIFEST_FILE
 from swarmp2p.common.liveness import mark_running
 from swarmp2p.common.locks import open_locked
-from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import HomeLocked, PortInUse

@@ -6,7 +6,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from swarmp2p.common.default_outputs import is_foreign_text, move_aside
-from swarmp2p.common.project_dir import write_file_readable_by_others
+from swarmp2p.common.files import write_file_readable_by_others
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.network.addresses import format_host_port

@@ -4,8 +4,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from typing import Self
 
-from swarmp2p.common.study_parameters import VALIDATION_PARAMETER, expand_parameters
-from swarmp2p.common.table_program import UNMASKED_TABLE_HINT
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.control.terms.manifest_schema import (
@@ -19,6 +17,8 @@ from swarmp2p.core.errors import ConfigError, MessageRefused, SwarmError
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.peer.options import resolve_evaluation_disclosure
+from swarmp2p.programs.study_parameters import VALIDATION_PARAMETER, expand_parameters
+from swarmp2p.programs.table_program import UNMASKED_TABLE_HINT
 from swarmp2p.sandbox.dry_run import placeholder_founder_address, strip_derived_manifest_fields
 from swarmp2p.studies.documents import Study, is_reserved_study_name
 

@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Unpack
 
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.draft import Draft
 from swarmp2p.core.errors import ConfigError

@@ -19,6 +19,7 @@ from typing import Any, Unpack, cast
 import trio
 
 from swarmp2p.common.event_loops import require_trio
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import (
     INVITATIONS_AND_BALLOTS_FOLDER,
@@ -29,7 +30,6 @@ from swarmp2p.common.home import (
     Home,
 )
 from swarmp2p.common.identity import Key, save_key
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
 from swarmp2p.common.tracebacks import simplify_user_facing_errors, unwrapped
 from swarmp2p.control.admin.founding import complete_draft_manifest, store_initial_model_and_terms_file
 from swarmp2p.control.terms.draft import Draft

@@ -7,7 +7,7 @@ import pytest
 from swarmp2p import ConfigError, simulate
 from swarmp2p.adapters.boosted_model import BoostedModel
 from swarmp2p.adapters.boosting import BoostingLearner
-from swarmp2p.common.table_program import MASKED_SUMS_RULE
+from swarmp2p.common.rule_spelling import MASKED_SUMS_RULE
 from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.manifest_schema import hides_only_sums
 from swarmp2p.ml.boosting.model import Stage, read_stage

@@ -9,12 +9,12 @@ from safetensors.torch import save_file
 
 from swarmp2p import save_initial_model, simulate
 from swarmp2p.cli.local import new_command
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.genesis import initial_model_file
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,
     dry_run_script_on_one_batch,

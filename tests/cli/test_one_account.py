@@ -12,7 +12,7 @@ import pytest
 
 from swarmp2p import load_weights
 from swarmp2p.cli.dashboard_state import load_dashboard_state
-from swarmp2p.common.project_dir import save_command_state
+from swarmp2p.common.state_files import save_command_state
 from swarmp2p.peer.hosting import experiments
 from swarmp2p.reporting.view_model import build_models_page, build_swarm_overview
 from tests.cli.in_process import swarmp2p

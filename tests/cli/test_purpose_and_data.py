@@ -6,9 +6,9 @@ import tomllib
 import pytest
 
 from swarmp2p.cli.purpose import settle_purpose
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import ProjectDir
 
 DRAFT = f'name = "heart"\npurpose = "{SWARM_PURPOSE_PLACEHOLDER_PREFIX}."  # A comment\n'
 PURPOSE = 'Predict "Größe" \\1 from C:\\data.'

@@ -9,10 +9,10 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 
-from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR
 from swarmp2p.ml.merge.tensors import read_weights
+from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.cli.in_process import swarmp2p
 from tests.sandbox.study_site import make_run, make_site

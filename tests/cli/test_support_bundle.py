@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from swarmp2p.common.liveness import mark_running
-from swarmp2p.common.project_dir import save_command_state
+from swarmp2p.common.state_files import save_command_state
 from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.peer.events import Event
 from swarmp2p.project.diagnostics import event_log

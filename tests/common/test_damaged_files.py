@@ -10,7 +10,7 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 from swarmp2p.common.damaged_files import DamagedFile
-from swarmp2p.common.project_dir import read_replaceable_state, read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_replaceable_state, read_saved_command_state, save_command_state
 from swarmp2p.control.devchain.embedded.evm import DEFAULT_CHAIN_ID, EmbeddedChain
 from swarmp2p.control.devchain.embedded.integrity import require_intact_chain
 from swarmp2p.core.errors import ConfigError

@@ -9,7 +9,7 @@ from swarmp2p import BlockingSwarmPeer
 from swarmp2p.common import git_ignore
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key, save_key
-from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
+from swarmp2p.fleet.tickets import FleetTickets, TicketRequest
 from tests.peer.guest_support import member, real_peers
 
 

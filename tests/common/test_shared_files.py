@@ -10,7 +10,7 @@ import pytest
 
 from swarmp2p.common.files import open_atomic_write, write_atomically
 from swarmp2p.common.member_names import read_names, with_names
-from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.core.errors import MessageRefused, QuotaExceeded
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 

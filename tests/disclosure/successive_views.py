@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 
 from swarmp2p import simulate, split_patients
-from swarmp2p.common.table_program import MASKED_SUMS_RULE
+from swarmp2p.common.rule_spelling import MASKED_SUMS_RULE
 from swarmp2p.ml.boosting import masked_format, slots
 from swarmp2p.ml.boosting.bins import assign_bins
 from swarmp2p.ml.boosting.trees import TreeFormat

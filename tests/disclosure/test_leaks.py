@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from swarmp2p.ml.boosting.model import Stage
-from swarmp2p.ml.tabular.patient_split import renumber_patients
+from swarmp2p.tables.patient_split import renumber_patients
 from tests.disclosure import training_senders as training
 from tests.disclosure.statistics_senders import CASES, find_statistics_leaks
 from tests.disclosure.successive_views import CLINIC_PATIENTS, count_suspects, miss_of_departed_case

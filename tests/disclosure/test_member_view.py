@@ -4,7 +4,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.script_drafts import BOOSTING_TEMPLATE, build_script_project_files
 from swarmp2p.sandbox.dry_run import load_project_draft_manifest, placeholder_founder_address
 from tests.disclosure.member_view import OBSERVER, VICTIM, isolates_victim, recovers, watch

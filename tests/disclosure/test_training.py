@@ -13,12 +13,12 @@ from interop.support.cli_runner import run_in_process
 from swarmp2p import ConfigError, swarm_scaler
 from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.adapters.boosting_rows import SiteRows
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.ml.boosting import linear
 from swarmp2p.ml.boosting.model import Stage, read_stage
 from swarmp2p.ml.boosting.omissions import must_stay_private
 from swarmp2p.ml.disclosure.sums import UncheckedArrayError
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.reviews import training_data
 from swarmp2p.project.reviews.training_data import describe_small_training_groups, small_training_groups_section
 from swarmp2p.sandbox import site_minimum

@@ -42,7 +42,7 @@ class TargetLearner:
 def _nothing_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(data_dictionary, "loaded_data_dictionary_paths", {})
     monkeypatch.setattr(
-        "swarmp2p.ml.tabular.reader.loaded_data_dictionary_paths", data_dictionary.loaded_data_dictionary_paths
+        "swarmp2p.tables.reader.loaded_data_dictionary_paths", data_dictionary.loaded_data_dictionary_paths
     )
     monkeypatch.setattr(
         "swarmp2p.control.terms.program_bundle.loaded_data_dictionary_paths",

@@ -13,7 +13,6 @@ import trio
 from swarmp2p import ConfigError
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.admin.founding import complete_draft_manifest, deploy_swarm
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.rpc import RpcClient
@@ -27,6 +26,7 @@ from swarmp2p.peer.hosting.joining import read_unused_ticket, redeem_ticket
 from swarmp2p.peer.hosting.ticket_server import MEMBERSHIP_OFFER_ROUTE
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.peer.options import PeerOptions
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.founding import accept as accepting
 from swarmp2p.project.founding.partner_ticket_server import PartnerTicketServer
 from swarmp2p.project.program_versions import TrainingScriptStore

@@ -5,8 +5,8 @@ from functools import partial
 
 import trio
 
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project import program_vote
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner

@@ -14,8 +14,6 @@ from interop.compatibility.test_released_tables import unpack
 from interop.released.make_table_project import MASKED_ARCHIVES
 from swarmp2p import ConfigError, load_model
 from swarmp2p.cli import run
-from swarmp2p.common.earlier_fits import count_earlier_fits
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import PeerUnreachable
@@ -23,6 +21,8 @@ from swarmp2p.ml.boosting.model import Stage
 from swarmp2p.ml.disclosure.questions import Answer, Question
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_store import TicketStore
+from swarmp2p.programs.earlier_fits import count_earlier_fits
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project import program_vote
 from swarmp2p.project.default_script import is_default_script
 from swarmp2p.project.fits import next_fit, progress

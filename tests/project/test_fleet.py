@@ -19,12 +19,12 @@ from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.roster_facts import Admission
+from swarmp2p.fleet.founder import FleetNodeOptions, plan_fleet
+from swarmp2p.fleet.tickets import FleetTickets, TicketRequest
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
 from swarmp2p.peer.hosting.membership_report import list_members, list_seats
 from swarmp2p.peer.hosting.ticket_store import TicketStore
-from swarmp2p.project.fleet import FleetNodeOptions, plan_fleet
-from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from tests.cli.in_process import swarmp2p
 from tests.core.builders import collecting
 from tests.project.inviter import TICKET, redeem_ticket_file

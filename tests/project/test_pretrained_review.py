@@ -3,8 +3,8 @@
 import pytest
 
 from swarmp2p import ConfigError
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.diagnostics import program_checks
 from swarmp2p.project.founding import accept
 from swarmp2p.project.program_vote import ScriptChangeVoteCommand

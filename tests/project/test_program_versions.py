@@ -8,9 +8,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarmp2p import ConfigError
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.member_background_tasks import MemberNodeServices, round_to_two_significant_digits
 from swarmp2p.project.program_versions import (
     ScriptChangeSyncService,

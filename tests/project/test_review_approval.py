@@ -10,10 +10,10 @@ import pytest
 
 from swarmp2p import ConfigError
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.statistics_program import BUILTIN_SCRIPT, statistics_merge_rule
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.statistics_program import BUILTIN_SCRIPT, statistics_merge_rule
 from swarmp2p.project import program_vote
 from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocumentChangedError, parse_approval_code
 from swarmp2p.project.reviews.document import build_script_change_review

@@ -10,7 +10,6 @@ from swarmp2p import ConfigError
 from swarmp2p.cli.consortium import _split_ticket_and_approval_code
 from swarmp2p.common.home import Home, key_of
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.program_bundle import MAX_SERIALIZED_BUNDLE_BYTES, TrainingScriptBundle
 from swarmp2p.control.terms.summary import describe_privacy_budget
@@ -20,6 +19,7 @@ from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.peer.options import resolve_evaluation_disclosure
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.diagnostics.event_log import describe_recent_events
 from swarmp2p.project.founding import accept
 from swarmp2p.project.founding.open import _issue_invitation_tickets

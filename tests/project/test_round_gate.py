@@ -4,10 +4,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.peer.options import PeerOptions
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.project.member_background_tasks import MemberNodeServices
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from tests.project.program_versions_support import MANIFEST, STRANGER

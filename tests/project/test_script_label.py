@@ -6,7 +6,7 @@ import pytest
 from swarmp2p import ConfigError
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.ml.tabular.data_dictionary import parse_data_dictionary_text
-from swarmp2p.ml.tabular.script_label import require_one_label, with_script_label
+from swarmp2p.tables.script_label import require_one_label, with_script_label
 from tests.cli.in_process import swarmp2p
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from swarmp2p.common.identity import Key, save_key
-from swarmp2p.common.project_dir import save_command_state
+from swarmp2p.common.state_files import save_command_state
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 from swarmp2p.project.diagnostics.secrets_check import check_device_secrets

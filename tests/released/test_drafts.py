@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.draft import Draft, load_draft
 from swarmp2p.control.terms.manifest_file import VERSION_MARKER_KEY, parse_manifest
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
@@ -14,6 +13,7 @@ from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.codec_choice import codec_of_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox.dry_run import load_project_draft_manifest
 
 ARCHIVES = Path(__file__).parents[2] / "interop" / "released"

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from swarmp2p.common.study_run import RoundLog
+from swarmp2p.programs.study_run import RoundLog
 from swarmp2p.statistics.survival.state_record import STATE_RECORD_FILE, ForgedStateError, StateRecord
 
 ARCHIVE = Path(__file__).parents[2] / "interop/released/run_records/1"

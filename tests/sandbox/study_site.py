@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, load_project_swarm_settings
 
 DRAFT = 'name = "cad"\npurpose = "Testing"\nrounds = { sync_interval = 10, max_rounds = 10 }\ntiming.interval = 1\n'

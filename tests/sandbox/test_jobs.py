@@ -12,9 +12,9 @@ from dataclasses import replace
 import pytest
 from safetensors.numpy import load_file
 
-from swarmp2p.common.job_status import JobStatusFile, read_job_status
 from swarmp2p.core.errors import ConfigError, LearnerFailed
 from swarmp2p.peer.events import Result
+from swarmp2p.programs.job_status import JobStatusFile, read_job_status
 from swarmp2p.sandbox.host_paths import SWARMP2P_PACKAGE_DIRECTORY
 from swarmp2p.sandbox.job_protocol import FramedStreams
 from swarmp2p.sandbox.proxy_learner import MAX_JOBS_WITHOUT_PROGRESS, TrainingScriptProxyLearner

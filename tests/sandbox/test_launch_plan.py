@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from swarmp2p import ConfigError
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, read_site_settings
 from swarmp2p.ml.tabular.toml_keys import snake_case
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.reviews.sandbox import (
     MAX_SYMLINK_TABLE_ROWS,
     data_symlink_section,

@@ -12,8 +12,9 @@ import pytest
 from swarmp2p import ConfigError
 from swarmp2p.cli.local import new_command
 from swarmp2p.cli.pretrained import pretrained_command
-from swarmp2p.common.project_dir import ProjectDir, save_command_state
+from swarmp2p.common.state_files import save_command_state
 from swarmp2p.core.errors import LearnerFailed
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox import pretrained_download
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch
 from swarmp2p.sandbox.pretrained_models import (

@@ -7,7 +7,7 @@ from collections import defaultdict
 
 import pytest
 
-from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox import apptainer, host_paths, launcher
 from swarmp2p.sandbox.launch_plan import plan_sandbox
 

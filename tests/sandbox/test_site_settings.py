@@ -1,8 +1,8 @@
 import pytest
 
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import read_site_settings
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.sandbox.site_settings import read_local_sandbox_settings, validate_site_settings
 

@@ -11,10 +11,10 @@ from statsmodels.duration.survfunc import SurvfuncRight
 from interop.support.cli_runner import edit, run_in_process
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import parse_data_dictionary_text
-from swarmp2p.ml.tabular.identifier_detection import find_patient_id_column
 from swarmp2p.statistics.analyses import read_statistics
 from swarmp2p.statistics.analyses.program import read_table_settings
 from swarmp2p.statistics.analyses.site_table import read_site_table
+from swarmp2p.tables.identifier_detection import find_patient_id_column
 from tests.statistics.model_sites import simulate_patients
 from tests.statistics.projects import create_project, simulate_project, write_analysis
 

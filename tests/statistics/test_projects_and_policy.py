@@ -15,12 +15,12 @@ from interop.support.cli_runner import edit
 from swarmp2p.cli import cli
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.member_names import names_file, with_names
-from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.statistics_program import BUILTIN_SCRIPT
 from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.statistics_program import BUILTIN_SCRIPT
 from swarmp2p.project.reviews.approval import ApprovalPrompter
 from swarmp2p.project.statistics_site import pin_format_version
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch

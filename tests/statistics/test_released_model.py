@@ -12,7 +12,7 @@ from statsmodels.duration.hazard_regression import PHReg
 
 from interop.released.make_statistics import ARCHIVES, example_details
 from swarmp2p import ConfigError
-from swarmp2p.common.project_dir import read_saved_command_state
+from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.ml.merge.tensors import read_weights
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult
 from swarmp2p.statistics.analyses import read_statistics

@@ -16,8 +16,6 @@ import safetensors.numpy
 import trio
 import trio.testing
 
-from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.validator import program
@@ -25,6 +23,8 @@ from swarmp2p.core.errors import PeerUnreachable, SwarmError
 from swarmp2p.dataplane.content.unixfs import hash_bytes
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
 from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.project.member_background_tasks import MemberNodeServices
 from swarmp2p.studies import commands, service
 from swarmp2p.studies.documents import address_of

@@ -1,7 +1,7 @@
 """For each attack, the checks that stop it: a function, a piece of its source, and the text that disables the check."""
 
-from swarmp2p.common.study_parameters import expand_parameters
 from swarmp2p.control.terms import signed_json
+from swarmp2p.programs.study_parameters import expand_parameters
 from swarmp2p.project.round_gate import RoundGate
 from swarmp2p.studies import commands, gate, privacy_budget, quota, terms
 from swarmp2p.studies.context import ServiceContext

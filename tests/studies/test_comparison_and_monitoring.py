@@ -22,11 +22,11 @@ from prometheus_client.parser import text_string_to_metric_families
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import save_command_state
-from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.common.state_files import save_command_state
 from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.errors import ConfigError, PortInUse
+from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.studies import documents
 from swarmp2p.studies.monitoring.metrics import serve_metrics
 from swarmp2p.studies.monitoring.site_page import SitePage

@@ -4,10 +4,10 @@ import pytest
 import trio
 import trio.testing
 
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.peer.hosting.invitation_ticket import ticket_possession_hmac
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.founding.open import SwarmFoundingCommandOptions
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.studies.context import ServiceContext

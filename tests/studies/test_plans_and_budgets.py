@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocumentChangedError
 from swarmp2p.studies.commands import approve_study, decline_study, find_study, present_review
 from swarmp2p.studies.documents import Refusal, Study

@@ -11,9 +11,9 @@ from interop.released.make_studies import extract_archive
 from interop.support.cli_runner import run_in_process
 from swarmp2p import load_weights
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.core.errors import HomeLocked, MessageRefused
 from swarmp2p.dataplane.relay.loopback import serve_on_loopback
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.studies.commands import create_study, decline_study
 from swarmp2p.studies.documents import (
     MAX_STUDY_BYTES,

@@ -20,9 +20,9 @@ import trio
 from benchmarks.speed.age.fast_forward import FastForward, read_counters
 from benchmarks.speed.age.member import FOUNDER, MEMBER
 from benchmarks.support.processes import Processes
+from swarmp2p.common.file_names import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key, keccak256
-from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.audit.record_file import RecordEntry
 from swarmp2p.control.audit.record_writer import RecordWriter

@@ -12,7 +12,7 @@ import pytest
 import statsmodels.api as sm
 
 from interop.support.namespaces import ROOT
-from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.statistics.analyses import read_statistics
 from swarmp2p.statistics.analyses.analysis import run_in_process
 from swarmp2p.statistics.analyses.model_format import StatisticsModelFormat

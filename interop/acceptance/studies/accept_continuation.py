@@ -7,7 +7,7 @@ from pathlib import Path
 
 from interop.support.cli_runner import tickets_of
 from interop.support.study_sites import Consortium
-from swarmp2p.common.study_run import RoundLog
+from swarmp2p.programs.study_run import RoundLog
 from swarmp2p.studies.results.run_folder import RunFolder
 
 ROUNDS = 12

@@ -19,7 +19,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.home import SCAN_CHECKPOINTS_FOLDER
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.audit.checkpoint_format import decode_tally
 from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.audit.record_file import (

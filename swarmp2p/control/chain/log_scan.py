@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 import trio
 
 from swarmp2p.common.identity import keccak256
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.chain.block_numbers import find_deployment_block, read_block_hash
 from swarmp2p.control.chain.history import FIRST_WINDOW_BLOCKS, Logs, adapt_window, get_swarm_event_topics, read_logs
 from swarmp2p.control.chain.json_rpc import Json, to_hex

@@ -9,8 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from swarmp2p.common.file_names import STUDIES_ONLY_HINT
 from swarmp2p.common.files import parse_toml, read_toml
-from swarmp2p.common.project_dir import STUDIES_ONLY_HINT
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.common.toml_output import toml_value
 from swarmp2p.common.urls import url_contains_secret

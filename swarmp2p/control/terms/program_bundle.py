@@ -20,8 +20,8 @@ from typing import ClassVar
 import cbor2
 from multiformats import CID
 
-from swarmp2p.common.files import open_atomic_write
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_FILE, is_os_generated_file
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_FILE
+from swarmp2p.common.files import is_os_generated_file, open_atomic_write
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_schema import ManifestValueFormat, make_hex_value_format
 from swarmp2p.control.terms.script_source_display import decode_utf8_or_none, render_diff

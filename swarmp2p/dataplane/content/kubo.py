@@ -32,8 +32,8 @@ from swarmp2p.common.http_abort import RequestAborter
 from swarmp2p.common.http_client import configure_requests_session, describe_network_error
 from swarmp2p.common.http_proxies import ProxyConfigError, find_proxy_error_hint_template
 from swarmp2p.common.http_responses import ResponseTooLargeError, ResponseTooSlowError
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.common.retries import Backoff
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.common.urls import redact_url
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable, QuotaExceeded, StoreUnreachable
 from swarmp2p.core.types import CHUNK_SIZE, Digest

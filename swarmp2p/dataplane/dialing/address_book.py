@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.relay_access import HostAndPort, decode_endpoints, encode_endpoints

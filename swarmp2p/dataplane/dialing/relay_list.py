@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
 
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.relay_access import MAX_RELAYS, RelayPass
 

@@ -12,7 +12,7 @@ from typing import Any, Self
 from swarmp2p.common.files import write_atomically
 from swarmp2p.common.home import KEY_FILE, key_of
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.relay_access import (

@@ -23,7 +23,7 @@ from swarmp2p.common.connection_limits import (
     get_remote_ip_for_rate_limiting,
 )
 from swarmp2p.common.identity import ADDRESS_SIZE, Key
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.core.errors import PeerUnreachable, SwarmError
 from swarmp2p.core.swarm_size import is_sparse_size
 from swarmp2p.core.types import Address

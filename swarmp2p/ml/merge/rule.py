@@ -19,7 +19,7 @@ from typing import IO, Any, ClassVar
 
 import numpy as np
 
-from swarmp2p.common.table_program import MASKED_SUMS_RULE
+from swarmp2p.common.rule_spelling import MASKED_SUMS_RULE
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.tensor_schema import ModelFileSchema, TensorHeaderEntry, require_chunk_aligned_elements
 from swarmp2p.core.types import CHUNK_SIZE

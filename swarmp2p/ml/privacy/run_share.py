@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy.budget import BUDGET_EXHAUSTED_AT_SPENT_FRACTION, PrivacyBudget
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry

@@ -1,1 +1,1 @@
-"""Reading of table files, validated against the swarm's data dictionary (docs/guides/training/tabular-data.md)."""
+"""The data dictionary, which is part of a swarm's terms, and the scaling of the columns that it defines."""

@@ -8,10 +8,10 @@ from pathlib import Path
 import trio
 from multiaddr import Multiaddr
 
+from swarmp2p.common.file_names import STUDIES_DIR
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import address_from_public_key, public_key_from_multiaddr
 from swarmp2p.common.liveness import running_since
-from swarmp2p.common.project_dir import STUDIES_DIR
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.config import PeerSettings

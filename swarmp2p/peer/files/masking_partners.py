@@ -7,7 +7,7 @@ from collections.abc import Set
 from pathlib import Path
 
 from swarmp2p.common.home import RECORD_FOLDER
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address

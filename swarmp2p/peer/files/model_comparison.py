@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Literal
 
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Digest
 

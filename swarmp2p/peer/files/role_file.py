@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import get_args
 
 from swarmp2p.common.home import RECORD_FOLDER
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.audit.record_file import MALFORMED_DATA_ERRORS
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.contributions import Contribution, Invitee, RoleNotice, TrainingRole, list_contributions

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import Entry, Fact

@@ -19,14 +19,10 @@ from typing import Any, NamedTuple
 
 from swarmp2p.common.damaged_files import DamagedFile
 from swarmp2p.common.experiment_names import experiment_folder, find_experiment_files, list_earlier_model_sources
+from swarmp2p.common.file_names import MANIFEST_FILE
 from swarmp2p.common.files import expand_user, fsync_directory, fsync_file, link_or_copy
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
-from swarmp2p.common.project_dir import (
-    MANIFEST_FILE,
-    read_replaceable_state,
-    read_saved_command_state,
-    save_command_state,
-)
+from swarmp2p.common.state_files import read_replaceable_state, read_saved_command_state, save_command_state
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import ModelKind as ModelKind
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable, SwarmError

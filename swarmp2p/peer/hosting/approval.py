@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import trio
 
-from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.core.types import Address
 from swarmp2p.peer.context import Context

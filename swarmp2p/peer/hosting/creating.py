@@ -15,11 +15,11 @@ from pathlib import Path
 import trio
 
 from swarmp2p.common.experiment_names import current_experiment, experiment_folder, find_experiment_files
-from swarmp2p.common.files import expand_user, open_atomic_write
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE
+from swarmp2p.common.files import expand_user, open_atomic_write, write_file_readable_by_others
 from swarmp2p.common.home import Home
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, MANIFEST_FILE, write_file_readable_by_others
 from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, require_printable_name
 from swarmp2p.control.devchain.embedded.process import require_chain_extra
 from swarmp2p.control.terms.draft import Draft, Layer, changed_peer_settings

@@ -20,16 +20,10 @@ from swarmp2p.common.experiment_names import (
     list_earlier_model_sources,
     require_valid_experiment_name,
 )
-from swarmp2p.common.files import fsync_directory
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE
+from swarmp2p.common.files import fsync_directory, write_file_readable_by_others
 from swarmp2p.common.home import SAVED_MODELS_FOLDER, SEATS_FILE, Home
-from swarmp2p.common.project_dir import (
-    INITIAL_MODEL_FILE,
-    MANIFEST_FILE,
-    read_saved_command_state,
-    save_command_state,
-    update_command_state,
-    write_file_readable_by_others,
-)
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state, update_command_state
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.types import Address

@@ -11,7 +11,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.home import Home
-from swarmp2p.common.project_dir import read_saved_command_state
+from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest

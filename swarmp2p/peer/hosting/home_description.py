@@ -10,17 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarmp2p.common.experiment_names import EXPERIMENT_FILE, EXPERIMENTS_FOLDER
+from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE, BUILTIN_BLOCKCHAIN_DIR, MANIFEST_FILE
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import KEY_FILE, SEATS_FILE
 from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.common.project_dir import (
-    ACCEPTED_MEMBERSHIP_OFFER_FILE,
-    BUILTIN_BLOCKCHAIN_DIR,
-    MANIFEST_FILE,
-    read_saved_command_state,
-    save_command_state,
-    update_command_state,
-)
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state, update_command_state
 from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest

@@ -12,10 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmp2p.common.damaged_files import RESTORE_HINT, DamagedFile, find_database_damage, set_aside, set_database_aside
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE
 from swarmp2p.common.files import read_file_prefix
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, is_later_version, read_replaceable_state
+from swarmp2p.common.state_files import is_later_version, read_replaceable_state
 from swarmp2p.control.chain.idempotency import TRANSACTION_JOURNAL_FILENAME
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest

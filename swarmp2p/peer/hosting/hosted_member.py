@@ -11,17 +11,11 @@ from typing import TYPE_CHECKING
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.common.files import expand_user
+from swarmp2p.common.file_names import BUILTIN_BLOCKCHAIN_DIR, INITIAL_MODEL_FILE, MANIFEST_FILE, STUDIES_DIR
+from swarmp2p.common.files import expand_user, write_file_readable_by_others
 from swarmp2p.common.home import Home
 from swarmp2p.common.liveness import running_since
 from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.common.project_dir import (
-    BUILTIN_BLOCKCHAIN_DIR,
-    INITIAL_MODEL_FILE,
-    MANIFEST_FILE,
-    STUDIES_DIR,
-    write_file_readable_by_others,
-)
 from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.devchain.embedded.integrity import require_chain_not_emptied

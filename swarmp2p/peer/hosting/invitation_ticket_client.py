@@ -8,11 +8,11 @@ from typing import Any
 import httpx
 import trio
 
+from swarmp2p.common.file_names import TRAINING_SCRIPT_DIR
 from swarmp2p.common.http_client import describe_network_error
 from swarmp2p.common.http_proxies import ProxyConfigError, proxy_failure_hint
 from swarmp2p.common.http_responses import Response, ResponseTooLargeError, send_request
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR
 from swarmp2p.common.retries import RetryPolicy
 from swarmp2p.control.chain.json_rpc import parse_retry_after
 from swarmp2p.control.terms.summary import join_with_and

@@ -14,7 +14,7 @@ from typing import Any
 from multiaddr.utils import is_wildcard
 
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.types import Address

@@ -20,17 +20,13 @@ from typing import Any
 import trio
 
 from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, EXPERIMENT_FILE, current_experiment
-from swarmp2p.common.files import expand_user, read_text, write_atomically
+from swarmp2p.common.file_names import MANIFEST_FILE
+from swarmp2p.common.files import expand_user, read_text, write_atomically, write_file_readable_by_others
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
 from swarmp2p.common.member_names import names_file, with_names
-from swarmp2p.common.project_dir import (
-    MANIFEST_FILE,
-    read_saved_command_state,
-    update_command_state,
-    write_file_readable_by_others,
-)
 from swarmp2p.common.retries import Backoff
+from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest

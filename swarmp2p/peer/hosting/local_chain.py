@@ -16,9 +16,9 @@ import trio
 
 from swarmp2p.common.child_process import keep_running
 from swarmp2p.common.damaged_files import DamagedFile
+from swarmp2p.common.file_names import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.common.home import Home
 from swarmp2p.common.ports import require_free_ports
-from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.common.restore_detection import was_restored
 from swarmp2p.control.devchain.embedded.integrity import fold_in_log, require_intact_chain
 from swarmp2p.control.devchain.embedded.process import chain_process, is_chain_running, open_chain_process
@@ -27,6 +27,12 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError, PortInUse
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 
 _log = logging.getLogger(__name__)
+
+EMBEDDED_CHAIN_WARNING = (
+    "This swarm uses the embedded blockchain, a single process that the owner of this machine can stop or "
+    "rewrite. For production, use a blockchain that has several validators. See "
+    "docs/guides/operations/chains.md."
+)
 
 CHAIN_PORT_RELEASE_TIMEOUT = 5.0
 """Seconds to wait for the chain's port while another program has it."""

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 from pathlib import Path
 
-from swarmp2p.common.project_dir import read_saved_command_state
+from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.control.terms.roster_facts import Renewal, Revocation
 from swarmp2p.core.types import Address
 from swarmp2p.peer.hosting.founder_records import FounderRecords, build_admission

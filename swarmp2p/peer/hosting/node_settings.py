@@ -9,7 +9,7 @@ from typing import Any
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.dataplane.network.addresses import (
     format_host_port,

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.peer.files.saved_models import Merge

@@ -9,8 +9,8 @@ from functools import partial
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE
 from swarmp2p.common.files import link_or_copy, open_atomic_write
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
 from swarmp2p.control.audit.record import Record, record_path
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.contract_events import Acquitted, Expelled

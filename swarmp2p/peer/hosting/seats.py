@@ -20,7 +20,7 @@ from swarmp2p.common.identity import (
     address_from_public_key,
     public_key_from_multiaddr,
 )
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.manifest_schema import RPC_ENDPOINT_FORMAT
 from swarmp2p.control.validator.program import Genesis

@@ -9,9 +9,9 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.experiment_names import EXPERIMENT_NAME_PATTERN, current_experiment, find_experiment_files
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, MANIFEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.audit.record import load_own_record, record_path
 from swarmp2p.control.chain.contract import SwarmContract

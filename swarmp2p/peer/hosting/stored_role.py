@@ -5,7 +5,7 @@ from enum import Enum
 from pathlib import Path
 
 from swarmp2p.common.damaged_files import set_aside
-from swarmp2p.common.project_dir import read_replaceable_state, save_command_state
+from swarmp2p.common.state_files import read_replaceable_state, save_command_state
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 

@@ -10,10 +10,10 @@ from typing import NoReturn
 import rlp
 import trio
 
-from swarmp2p.common.files import link_or_copy, write_atomically
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE
+from swarmp2p.common.files import link_or_copy, write_atomically, write_file_readable_by_others
 from swarmp2p.common.home import RECORD_FOLDER, Home
 from swarmp2p.common.identity import ADDRESS_SIZE, Key, keccak256
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, MANIFEST_FILE, write_file_readable_by_others
 from swarmp2p.control.admin.founding import Founded, deploy_swarm, invite
 from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.chain.contract import SwarmContract

@@ -13,9 +13,8 @@ from dataclasses import replace
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.common.project_dir import STUDIES_DIR
+from swarmp2p.common.file_names import STUDIES_DIR, STUDY_RUN_FILE
 from swarmp2p.common.retries import Backoff
-from swarmp2p.common.study_run import STUDY_RUN_FILE
 from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.audit.record_file import MALFORMED_DATA_ERRORS, RecordInvalid
 from swarmp2p.control.audit.record_start import drop_old_rounds, read_checkpoint

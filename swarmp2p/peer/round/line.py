@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Self
 
 from swarmp2p.common.damaged_files import keep_spare_copy
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import SwarmError

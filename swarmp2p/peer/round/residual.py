@@ -7,7 +7,7 @@ from pathlib import Path
 
 from swarmp2p.common.damaged_files import set_aside, spare_copy_of, verify_or_restore
 from swarmp2p.common.files import replace_nonatomic
-from swarmp2p.common.project_dir import read_replaceable_state, save_command_state
+from swarmp2p.common.state_files import read_replaceable_state, save_command_state
 from swarmp2p.core.errors import QuotaExceeded
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import hash_file

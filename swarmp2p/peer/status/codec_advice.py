@@ -9,7 +9,7 @@ from statistics import fmean
 import trio
 
 from swarmp2p.common.durations import format_duration
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.codec_choice import rule_with_codec

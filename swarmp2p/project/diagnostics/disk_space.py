@@ -4,8 +4,8 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE
 from swarmp2p.common.files import expand_user
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule

@@ -20,6 +20,7 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.dataplane.network.interface import NetworkStatus, Target
+from swarmp2p.peer.files.home_summary import read_training_summary
 from swarmp2p.peer.status.connectivity import explain_unreachable_members, explain_why_no_member_is_connected
 from swarmp2p.peer.status.member_versions import describe_version_differences
 from swarmp2p.peer.status.round_log import describe_membership_expiry
@@ -29,7 +30,6 @@ from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.diagnostics.gas_balance import check_gas_balance
 from swarmp2p.project.diagnostics.route_probes import check_relay, open_probing_dialer, probe_member
-from swarmp2p.reporting.home_summary import read_training_summary
 
 EXPIRY_WARNING_DAYS = 60
 _MEMBERS_MAY_BE_OFFLINE = CheckResult("members", "training has ended, so the other members may be offline")

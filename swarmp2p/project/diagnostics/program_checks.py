@@ -6,14 +6,15 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.common.program_kinds import kind_in
-from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
-from swarmp2p.common.statistics_program import find_final_model
-from swarmp2p.common.study_parameters import VALIDATION_PARAMETER
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.programs.program_kinds import kind_in
+from swarmp2p.programs.project_dir import DATA_DIR
+from swarmp2p.programs.statistics_program import find_final_model
+from swarmp2p.programs.study_parameters import VALIDATION_PARAMETER
 from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.device_check import check_script_devices
 from swarmp2p.project.diagnostics.disk_space import check_disk_space

@@ -11,7 +11,7 @@ from pathlib import Path
 from swarmp2p.common.files import expand_user, read_file_prefix, read_text
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import read_saved_command_state
+from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address

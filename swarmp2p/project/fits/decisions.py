@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.core.types import Address
 from swarmp2p.ml.disclosure.questions import Answer, Choice, Question, hide_count
 from swarmp2p.sandbox.untrusted_output import sanitize_line

@@ -15,30 +15,20 @@ from pathlib import Path
 import trio
 
 from swarmp2p.common.default_outputs import WRITTEN_FILES_RECORD
-from swarmp2p.common.earlier_fits import EARLIER_FITS_FILE, FITS_DIR, count_earlier_fits
-from swarmp2p.common.home import KEY_FILE, Home
-from swarmp2p.common.liveness import running_since
-from swarmp2p.common.member_names import names_file, read_names, with_names
-from swarmp2p.common.program_kinds import kind_of
-from swarmp2p.common.project_dir import (
+from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
-    BASELINE_MODEL_FILE,
-    BEST_MODEL_FILE,
     BUILTIN_BLOCKCHAIN_DIR,
-    COMPLIANCE_REVIEW_FILE,
     INITIAL_MODEL_FILE,
     MANIFEST_FILE,
     PEER_HOME_DIR,
     STUDIES_DIR,
     TRAINING_SCRIPT_DIR,
     TRAINING_SCRIPT_FILE,
-    TRAINING_SCRIPT_VERSIONS_DIR,
-    ProjectDir,
-    read_saved_command_state,
-    save_command_state,
 )
-from swarmp2p.common.study_run import has_studies
-from swarmp2p.common.table_program import uses_default_model
+from swarmp2p.common.home import KEY_FILE, Home
+from swarmp2p.common.liveness import running_since
+from swarmp2p.common.member_names import names_file, read_names, with_names
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -54,6 +44,17 @@ from swarmp2p.peer.hosting.local_chain import begin_validator_chain
 from swarmp2p.peer.hosting.node_settings import NODE_SETTINGS_FILE, NodeSettings
 from swarmp2p.peer.hosting.offered_terms import OFFERED_TERMS_NAME
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
+from swarmp2p.programs.earlier_fits import EARLIER_FITS_FILE, FITS_DIR, count_earlier_fits
+from swarmp2p.programs.program_kinds import kind_of
+from swarmp2p.programs.project_dir import (
+    BASELINE_MODEL_FILE,
+    BEST_MODEL_FILE,
+    COMPLIANCE_REVIEW_FILE,
+    TRAINING_SCRIPT_VERSIONS_DIR,
+    ProjectDir,
+)
+from swarmp2p.programs.study_run import has_studies
+from swarmp2p.programs.table_program import uses_default_model
 from swarmp2p.project.fits.decisions import Decisions
 from swarmp2p.project.fits.earlier_recipe import describe_earlier_recipe
 from swarmp2p.project.program_versions import TrainingScriptStore

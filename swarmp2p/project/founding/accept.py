@@ -14,28 +14,19 @@ from typing import Any
 
 import trio
 
-from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key, use_peer_home_dir
-from swarmp2p.common.member_names import names_file, with_names
-from swarmp2p.common.project_dir import (
+from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
-    COMPLIANCE_REVIEW_FILE,
-    DATA_DIR,
     DRAFT_MANIFEST_FILE,
     INITIAL_MODEL_FILE,
     MANIFEST_FILE,
     PEER_HOME_DIR,
     TRAINING_SCRIPT_DIR,
-    DashboardStatusMessageWriter,
-    ProjectDir,
-    StatusMessageWithHints,
-    command_terminated_message,
-    format_status_message_with_hints,
-    is_os_generated_file,
-    read_saved_command_state,
-    save_command_state,
-    write_file_readable_by_others,
 )
+from swarmp2p.common.files import is_os_generated_file, write_file_readable_by_others
+from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key, use_peer_home_dir
+from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.retries import add_jitter
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.admin.founding import join, store_initial_model_and_terms_file
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.enrollment import verify_deployed_swarm_contracts
@@ -60,6 +51,15 @@ from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.node_settings import DEFAULT_TEST_RESULT_SHARING_LEVEL, INVITATION_FILE, NodeSettings
 from swarmp2p.peer.hosting.offered_terms import CONTACT_INVITER_HINT
 from swarmp2p.peer.hosting.ticket_messages import FILE_DOWNLOAD_ROUTE, MembershipOffer
+from swarmp2p.programs.project_dir import (
+    COMPLIANCE_REVIEW_FILE,
+    DATA_DIR,
+    DashboardStatusMessageWriter,
+    ProjectDir,
+    StatusMessageWithHints,
+    command_terminated_message,
+    format_status_message_with_hints,
+)
 from swarmp2p.project.diagnostics.event_log import record_command, record_event
 from swarmp2p.project.diagnostics.known_messages import find_known_phrases
 from swarmp2p.project.diagnostics.program_checks import can_check_before_approval, require_runnable_script

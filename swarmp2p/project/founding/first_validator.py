@@ -2,11 +2,8 @@
 
 from collections.abc import Callable
 
+from swarmp2p.common.file_names import DRAFT_MANIFEST_FILE, PEER_HOME_DIR
 from swarmp2p.common.home import Home
-from swarmp2p.common.project_dir import (
-    DRAFT_MANIFEST_FILE,
-    PEER_HOME_DIR,
-)
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.validator.program import MIN_VALIDATORS, VALIDATOR_DIR, require_program
 from swarmp2p.core.errors import ConfigError

@@ -14,24 +14,12 @@ import trio
 from multiaddr import Multiaddr
 
 from swarmp2p.common.default_outputs import foreign_file_error, is_foreign_file, record_written_file
-from swarmp2p.common.earlier_fits import count_earlier_fits
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE, TRAINING_SCRIPT_DIR
+from swarmp2p.common.files import write_file_readable_by_others
 from swarmp2p.common.home import Home
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import (
-    COMPLIANCE_REVIEW_FILE,
-    DASHBOARD_MESSAGE_REFRESH_INTERVAL,
-    INITIAL_MODEL_FILE,
-    MANIFEST_FILE,
-    TRAINING_SCRIPT_DIR,
-    DashboardStatusMessageWriter,
-    ProjectDir,
-    StatusMessageWithHints,
-    command_terminated_message,
-    format_status_message_with_hints,
-    write_file_readable_by_others,
-)
 from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, deploy_swarm, require_printable_name
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.rpc import RpcClient
@@ -52,7 +40,7 @@ from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.connections.relay_access import enable_rpc_proxy
 from swarmp2p.peer.connections.transfers import open_tls_connection_manager
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, address_set_fingerprint
-from swarmp2p.peer.hosting.local_chain import run_chain_for_founding, run_embedded_chain
+from swarmp2p.peer.hosting.local_chain import EMBEDDED_CHAIN_WARNING, run_chain_for_founding, run_embedded_chain
 from swarmp2p.peer.hosting.node_settings import (
     DEFAULT_LISTEN_ADDRESSES,
     DEFAULT_TEST_RESULT_SHARING_LEVEL,
@@ -60,6 +48,16 @@ from swarmp2p.peer.hosting.node_settings import (
     NodeSettings,
 )
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore, require_valid_member_name
+from swarmp2p.programs.earlier_fits import count_earlier_fits
+from swarmp2p.programs.project_dir import (
+    COMPLIANCE_REVIEW_FILE,
+    DASHBOARD_MESSAGE_REFRESH_INTERVAL,
+    DashboardStatusMessageWriter,
+    ProjectDir,
+    StatusMessageWithHints,
+    command_terminated_message,
+    format_status_message_with_hints,
+)
 from swarmp2p.project.diagnostics.program_checks import require_runnable_script
 from swarmp2p.project.fits.earlier_recipe import describe_earlier_recipe
 from swarmp2p.project.founding.first_validator import choose_validators
@@ -85,11 +83,6 @@ from swarmp2p.sandbox.dry_run import (
 
 PARTNER_JOIN_TIMEOUT = 60.0
 """Seconds for which the founder's port stays open for partners that are still joining."""
-EMBEDDED_CHAIN_WARNING = (
-    "This swarm uses the embedded blockchain, a single process that the owner of this machine can stop or "
-    "rewrite. For production, use a blockchain that has several validators. See "
-    "docs/guides/operations/chains.md."
-)
 
 
 @dataclass(frozen=True, slots=True)

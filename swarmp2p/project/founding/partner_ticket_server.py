@@ -7,13 +7,8 @@ from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import (
-    INITIAL_MODEL_FILE,
-    MANIFEST_FILE,
-    TRAINING_SCRIPT_DIR,
-    ProjectDir,
-)
 from swarmp2p.control.terms.founder_agreement import Agreement, founders_yet_to_sign, manifest_with_founder_signatures
 from swarmp2p.control.terms.invitation import Invitation, require_enough_inviter_signatures
 from swarmp2p.control.terms.manifest import Manifest
@@ -31,6 +26,7 @@ from swarmp2p.peer.hosting.ticket_messages import (
 )
 from swarmp2p.peer.hosting.ticket_server import TicketServer
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE
 from swarmp2p.project.reviews.training_data import ANSWER_DESCRIPTIONS

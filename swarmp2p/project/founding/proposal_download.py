@@ -10,18 +10,10 @@ from pathlib import Path
 
 import trio
 
-from swarmp2p.common.files import open_atomic_write
+from swarmp2p.common.file_names import DRAFT_MANIFEST_FILE, INITIAL_MODEL_FILE, MANIFEST_FILE, TRAINING_SCRIPT_DIR
+from swarmp2p.common.files import open_atomic_write, write_file_readable_by_others
 from swarmp2p.common.identity import parse_address
 from swarmp2p.common.member_names import MAX_NAME_LENGTH
-from swarmp2p.common.project_dir import (
-    COMPLIANCE_REVIEW_ARCHIVE_DIR,
-    DRAFT_MANIFEST_FILE,
-    INITIAL_MODEL_FILE,
-    MANIFEST_FILE,
-    TRAINING_SCRIPT_DIR,
-    ProjectDir,
-    write_file_readable_by_others,
-)
 from swarmp2p.common.urls import url_contains_secret
 from swarmp2p.control.admin.founding import (
     check_genesis_model_file,
@@ -47,6 +39,7 @@ from swarmp2p.peer.hosting.offered_terms import (
     require_swarm_on_chain,
 )
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT, MAX_MEMBERSHIP_DAYS, MembershipOffer
+from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_ARCHIVE_DIR, ProjectDir
 from swarmp2p.project.founding.partner_ticket_server import (
     MAX_SWARM_PURPOSE_FILE_BYTES,
     SWARM_PURPOSE_FILE_STEM,

@@ -23,16 +23,11 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from swarmp2p.common.project_dir import (
-    COMPLIANCE_REVIEW_ARCHIVE_DIR,
-    COMPLIANCE_REVIEW_FILE,
-    ProjectDir,
-    read_saved_command_state,
-    update_command_state,
-    write_file_readable_by_others,
-)
+from swarmp2p.common.files import write_file_readable_by_others
+from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.control.terms.script_source_display import render_diff
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_ARCHIVE_DIR, COMPLIANCE_REVIEW_FILE, ProjectDir
 
 APPROVAL_CODE_HEX_DIGITS = 25
 """Hexadecimal digits of a review code, which is the first 100 bits of a SHA-256 hash."""

@@ -12,8 +12,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from swarmp2p.common.home import KEY_FILE
-from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE
-from swarmp2p.common.table_program import uses_default_model
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
@@ -29,6 +27,8 @@ from swarmp2p.core.types import Address
 from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
 from swarmp2p.ml.merge.method_tensors import uses_auto
 from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_FILE
+from swarmp2p.programs.table_program import uses_default_model
 from swarmp2p.project.reviews.approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.reviews.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
 from swarmp2p.project.reviews.model_choice import describe_model_choice

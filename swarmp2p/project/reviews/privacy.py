@@ -2,13 +2,13 @@
 
 from collections.abc import Iterator
 
-from swarmp2p.common.table_program import uses_default_model
 from swarmp2p.control.terms.manifest import Manifest, min_updates_per_masked_sum
 from swarmp2p.control.terms.manifest_schema import hides_only_sums
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.options import EvaluationDisclosureSettings
 from swarmp2p.peer.training.update_exposure import find_exposure
+from swarmp2p.programs.table_program import uses_default_model
 from swarmp2p.project.reviews.markdown import escape_plain_text, format_table, join_paragraphs
 
 _ENFORCED_GUARANTEE_LABEL, _UNENFORCED_GUARANTEE_LABEL = "Enforced", "**Agreed, not enforced**"

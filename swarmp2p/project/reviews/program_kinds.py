@@ -4,16 +4,16 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.statistics_program import (
-    is_builtin_statistics,
-    is_statistics_project,
-    runs_statistics,
-)
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.options import EvaluationDisclosureSettings
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.statistics_program import (
+    is_builtin_statistics,
+    is_statistics_project,
+    runs_statistics,
+)
 from swarmp2p.project.reviews.privacy import describe_test_result_sharing, summarize_training_disclosure
 from swarmp2p.project.reviews.statistics import adapt_review_to_statistics, summarize_statistics_disclosure
 from swarmp2p.project.reviews.training_data import describe_small_training_groups

@@ -4,9 +4,10 @@ import os
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR
+from swarmp2p.common.file_names import PEER_HOME_DIR
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.ml.tabular.site_schema import APPTAINER
+from swarmp2p.programs.project_dir import DATA_DIR, RESULTS_DIR
 from swarmp2p.project.reviews.markdown import code_span
 from swarmp2p.sandbox import launch_plan, seccomp
 from swarmp2p.sandbox.data_symlinks import is_within_directories

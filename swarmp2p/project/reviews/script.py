@@ -1,6 +1,6 @@
 """The sections of a review that list and show the training script's files."""
 
-from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
+from swarmp2p.common.file_names import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import decode_utf8_or_none, render_source_lines_for_review
 from swarmp2p.project.reviews.markdown import code_block, code_span, format_table, join_paragraphs

@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import DATA_DIR, ProjectDir
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import describe_tolerated_colluders, join_with_and
@@ -11,6 +10,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import (
     SiteSettings,
 )
+from swarmp2p.programs.project_dir import DATA_DIR, ProjectDir
 from swarmp2p.project.reviews.approval import SMALL_GROUPS_HEADING
 from swarmp2p.project.reviews.markdown import code_span, join_paragraphs
 from swarmp2p.project.statistics_site import read_small_groups

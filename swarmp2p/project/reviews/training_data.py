@@ -6,10 +6,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from swarmp2p.common.earlier_fits import count_earlier_fits
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, PEER_HOME_DIR, ProjectDir
-from swarmp2p.common.table_program import uses_default_model
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, PEER_HOME_DIR
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
@@ -24,6 +22,9 @@ from swarmp2p.ml.disclosure.risks import (
 from swarmp2p.ml.disclosure.training_rows import TrainingTable, check_training_rows
 from swarmp2p.ml.tabular.data_dictionary import SiteSettings, parse_data_dictionary_text, read_site_settings
 from swarmp2p.peer.training.update_exposure import find_exposure
+from swarmp2p.programs.earlier_fits import count_earlier_fits
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.table_program import uses_default_model
 from swarmp2p.project.reviews.approval import SMALL_GROUPS_HEADING
 from swarmp2p.project.reviews.markdown import code_span, join_paragraphs
 from swarmp2p.sandbox.script_data import find_project_table
@@ -150,7 +151,7 @@ def _judge_table(
 def _check_table(folder: ProjectDir, dictionary_text: str, question: _Question) -> _Findings:
     """Check the site's table, unless its files are unchanged. One approval needs the result several times."""
     require_package_extra_installed("tables", "pandas")
-    from swarmp2p.ml.tabular.reader import find_site_settings
+    from swarmp2p.tables.reader import find_site_settings
 
     path = find_project_table(folder)
     settings = find_site_settings(path)
@@ -168,9 +169,9 @@ def _check_files(
     path: Path, settings: Path | None, dictionary_text: str, question: _Question, _digests: tuple[bytes, ...]
 ) -> _Findings:
     from swarmp2p.adapters.table_encoding import encode_training_table
-    from swarmp2p.ml.tabular.patient_split import renumber_patients, split_patients
-    from swarmp2p.ml.tabular.patient_table import read_patient_table
-    from swarmp2p.ml.tabular.reader import silence_table_read_warnings
+    from swarmp2p.tables.patient_split import renumber_patients, split_patients
+    from swarmp2p.tables.patient_table import read_patient_table
+    from swarmp2p.tables.reader import silence_table_read_warnings
 
     dictionary = parse_data_dictionary_text(dictionary_text)
     if not dictionary.label:

@@ -6,11 +6,11 @@ from dataclasses import dataclass, replace
 import numpy as np
 from scipy import special
 
-from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.disclosure.leverage import find_isolated_sets
 from swarmp2p.ml.disclosure.sums import PatientSum, UncheckedArrayError, declare_counts, declare_shared, sum_by_patient
 from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE
+from swarmp2p.programs.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, NamedSums, Release, SiteData
 from swarmp2p.statistics.analyses.follow_up import HORIZON_HINT, FollowUp

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.disclosure import sums as patient_sums
+from swarmp2p.programs.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.statistics.analyses.analysis import (
     Analysis,
     AnalysisPlan,

@@ -7,10 +7,9 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from swarmp2p.common.statistics_program import ANALYSIS_FILE, MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary
-from swarmp2p.ml.tabular.reader import silence_table_read_warnings
+from swarmp2p.programs.statistics_program import ANALYSIS_FILE, MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.statistics.analyses.accepted_models import TermChoice, choose_terms, find_gate_obstacle
 from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData, run_in_process
 from swarmp2p.statistics.analyses.outcome import category_names, read_values
@@ -19,6 +18,7 @@ from swarmp2p.statistics.analyses.program import read_table_settings
 from swarmp2p.statistics.analyses.regression import RegressionAnalysis
 from swarmp2p.statistics.analyses.settings import AnalysisSettings, AskForEvent, obvious_event, suggests_censoring
 from swarmp2p.statistics.analyses.site_table import read_site_table
+from swarmp2p.tables.reader import silence_table_read_warnings
 
 MAX_DRAFTED_PREDICTORS = 100
 MIN_SHARE_OF_COMPLETE_ROWS = 0.5

@@ -3,11 +3,11 @@
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_FILE
-from swarmp2p.common.statistics_program import ANALYSIS_FILE, BUILTIN_SCRIPT
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_FILE
 from swarmp2p.common.toml_output import toml_string
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary_text
+from swarmp2p.programs.statistics_program import ANALYSIS_FILE, BUILTIN_SCRIPT
 from swarmp2p.statistics.analyses.settings import AskForEvent, obvious_event, suggests_censoring
 
 if TYPE_CHECKING:

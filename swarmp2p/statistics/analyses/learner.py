@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.programs.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.statistics.analyses.accepted_models import find_accepted_models
 from swarmp2p.statistics.analyses.analysis import SiteData
 from swarmp2p.statistics.analyses.cohort import CohortAnalysis

@@ -12,12 +12,12 @@ from typing import Self, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE
 from swarmp2p.common.files import parse_toml
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE
-from swarmp2p.common.statistics_program import ANALYSIS_FILE
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary
+from swarmp2p.programs.statistics_program import ANALYSIS_FILE
 from swarmp2p.statistics.analyses.settings import AnalysisSettings, NamedRegression
 
 FORMAT_VERSION = 3

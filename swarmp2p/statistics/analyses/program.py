@@ -5,8 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, RESULTS_DIR, TRAINING_SCRIPT_DIR
-from swarmp2p.common.statistics_program import SITE_WARNINGS_FILE
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import (
@@ -15,6 +14,8 @@ from swarmp2p.ml.tabular.data_dictionary import (
     loaded_data_dictionary_paths,
     read_site_settings,
 )
+from swarmp2p.programs.project_dir import RESULTS_DIR
+from swarmp2p.programs.statistics_program import SITE_WARNINGS_FILE
 from swarmp2p.sandbox.script_api import get_script_context, run_learner
 from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
@@ -33,7 +34,7 @@ def require_statistics_installed() -> None:
 
 def read_table_settings(table_file: Path, dictionary: DataDictionary) -> SiteSettings:
     """Return the settings in the `own.toml` of a site's table, or the defaults if the table has none."""
-    from swarmp2p.ml.tabular.reader import find_site_settings
+    from swarmp2p.tables.reader import find_site_settings
 
     path = find_site_settings(table_file)
     return SiteSettings() if path is None else read_site_settings(path, dictionary)

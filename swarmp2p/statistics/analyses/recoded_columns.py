@@ -4,9 +4,9 @@ from collections.abc import Mapping
 
 import pandas as pd
 
-from swarmp2p.ml.tabular.columns import ColumnReadState
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, SiteSettings
-from swarmp2p.ml.tabular.number_parsing import parse_number
+from swarmp2p.tables.columns import ColumnReadState
+from swarmp2p.tables.number_parsing import parse_number
 
 MAX_PLAIN_VALUES = 20
 """The most distinct values of a column that is not taken to identify patients."""

@@ -12,10 +12,10 @@ from functools import partial
 import numpy as np
 from scipy import special
 
-from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.disclosure.sums import combine, declare_counts, declare_shared
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
+from swarmp2p.programs.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
 from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, NamedSums, NumericTerm, Release, SiteData
 from swarmp2p.statistics.analyses.formula import Formula, read_formula

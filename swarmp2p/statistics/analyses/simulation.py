@@ -1,8 +1,9 @@
 """A simulation of built-in analyses on one project's table. It needs no sandbox, because the program has no code."""
 
-from swarmp2p.common.project_dir import PEER_HOME_DIR, TRAINING_SCRIPT_DIR, ProjectDir
-from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION, statistics_merge_rule
+from swarmp2p.common.file_names import PEER_HOME_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION, statistics_merge_rule
 from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.sandbox.table_migration import migrate_tables
 from swarmp2p.simulation import History, simulate

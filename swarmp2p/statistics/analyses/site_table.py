@@ -8,11 +8,11 @@ import pandas as pd
 
 from swarmp2p.common.toml_output import toml_key
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.tabular import reader
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, SiteSettings, normalize_text
-from swarmp2p.ml.tabular.repeated_patients import refuse_uncounted_repeats
 from swarmp2p.simulation.partitions import partition_data
 from swarmp2p.statistics.analyses.recoded_columns import mark_selecting_columns
+from swarmp2p.tables import reader
+from swarmp2p.tables.repeated_patients import refuse_uncounted_repeats
 
 
 def read_site_table(path: Path, dictionary: DataDictionary, own: SiteSettings) -> pd.DataFrame:

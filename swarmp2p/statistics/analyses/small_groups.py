@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from swarmp2p.common.terminal import escape_to_single_line
-from swarmp2p.ml.tabular.reader import silence_table_read_warnings
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
 from swarmp2p.statistics.analyses.accepted_models import find_accepted_models
 from swarmp2p.statistics.analyses.analysis import SiteData
@@ -14,6 +13,7 @@ from swarmp2p.statistics.analyses.model_format import StatisticsModelFormat
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.program import read_table_settings
 from swarmp2p.statistics.analyses.site_table import read_site_table
+from swarmp2p.tables.reader import silence_table_read_warnings
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,6 @@
 """The swarm settings and the site settings under which a site contributes to built-in analyses."""
 
-from swarmp2p.common.project_dir import DRAFT_MANIFEST_FILE
-from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION, statistics_merge_rule
+from swarmp2p.common.file_names import DRAFT_MANIFEST_FILE
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
@@ -9,6 +8,7 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.tabular.data_dictionary import (
     SiteSettings,
 )
+from swarmp2p.programs.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION, statistics_merge_rule
 from swarmp2p.statistics.analyses.settings import AnalysisSettings
 
 

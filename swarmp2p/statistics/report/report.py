@@ -9,8 +9,7 @@ import jinja2
 from markupsafe import Markup
 
 from swarmp2p.common.csv_output import format_csv
-from swarmp2p.common.files import write_atomically
-from swarmp2p.common.project_dir import write_file_readable_by_others
+from swarmp2p.common.files import write_atomically, write_file_readable_by_others
 from swarmp2p.core.version import VERSION
 from swarmp2p.reporting.html_report import REPORT_PAGE_FILE
 from swarmp2p.statistics.analyses.results import StatisticsResults

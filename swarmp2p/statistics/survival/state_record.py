@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 
 from swarmp2p.common.files import write_atomically
-from swarmp2p.common.project_dir import RESULTS_DIR
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.programs.project_dir import RESULTS_DIR
 from swarmp2p.sandbox.script_api import get_script_context
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 

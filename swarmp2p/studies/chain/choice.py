@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE, ProjectDir
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.program import Genesis, require_program
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_FILE, ProjectDir
 from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.reviews.document import render_document
 from swarmp2p.project.reviews.markdown import join_paragraphs

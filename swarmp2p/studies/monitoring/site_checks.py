@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.program_checks import check_sandbox
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner

@@ -3,12 +3,13 @@
 import re
 from collections.abc import Sequence
 
+from swarmp2p.common.file_names import DRAFT_MANIFEST_FILE
 from swarmp2p.common.files import read_text
-from swarmp2p.common.project_dir import DRAFT_MANIFEST_FILE, ProjectDir
-from swarmp2p.common.statistics_program import is_builtin_statistics, runs_statistics
 from swarmp2p.control.terms.manifest import Manifest, secure_aggregation_group_size
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.statistics_program import is_builtin_statistics, runs_statistics
 from swarmp2p.project.reviews.program_kinds import Sections
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,

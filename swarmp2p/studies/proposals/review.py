@@ -4,13 +4,13 @@ import json
 from dataclasses import replace
 from datetime import UTC, datetime
 
-from swarmp2p.common.project_dir import DATA_DIR
-from swarmp2p.common.study_run import max_repeated_rounds
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files, render_source_lines_for_review
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.options import resolve_evaluation_disclosure
+from swarmp2p.programs.project_dir import DATA_DIR
+from swarmp2p.programs.study_run import max_repeated_rounds
 from swarmp2p.project.reviews import program_kinds
 from swarmp2p.project.reviews.approval import ReviewDocument
 from swarmp2p.project.reviews.document import approval_section, join_lines, render_document, source_code_appendix

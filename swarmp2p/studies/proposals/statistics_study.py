@@ -5,19 +5,15 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
-from swarmp2p.common.project_dir import (
-    DATA_DICTIONARY_FILE,
-    DRAFT_MANIFEST_FILE,
-    ProjectDir,
-    read_saved_command_state,
-    save_command_state,
-)
-from swarmp2p.common.study_run import STUDY_FILE
+from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, DRAFT_MANIFEST_FILE
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.common.toml_output import toml_value
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.study_run import STUDY_FILE
 from swarmp2p.project.reviews.statistics import adapt_review_to_statistics
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.sandbox.script_data import find_project_table
@@ -55,7 +51,7 @@ def draft_study_program(
 ) -> TrainingScriptBundle:
     """Return a built-in program with the data dictionary of `source`, or with one drafted from the table in `folder`."""
     require_statistics_installed()
-    from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
+    from swarmp2p.tables.draft_dictionary import draft_data_dictionary_from_table
 
     if source is not None and DATA_DICTIONARY_FILE in source.files:
         dictionary = source.files[DATA_DICTIONARY_FILE].decode(errors="replace")

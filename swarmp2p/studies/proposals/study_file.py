@@ -13,12 +13,8 @@ from typing import Any, Literal
 
 from pydantic import AliasChoices, Field, ValidationError
 
+from swarmp2p.common.file_names import DRAFT_MANIFEST_FILE
 from swarmp2p.common.files import read_toml
-from swarmp2p.common.program_kinds import kind_of
-from swarmp2p.common.project_dir import DRAFT_MANIFEST_FILE, ProjectDir
-from swarmp2p.common.study_parameters import expand_parameters
-from swarmp2p.common.study_run import STUDY_FILE
-from swarmp2p.common.table_program import UNMASKED_TABLE_HINT
 from swarmp2p.common.toml_output import format_toml, toml_value
 from swarmp2p.control.terms.draft import warn_of_unused
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, WORK_WAIT_LIMIT, Manifest
@@ -31,6 +27,11 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.programs.program_kinds import kind_of
+from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.programs.study_parameters import expand_parameters
+from swarmp2p.programs.study_run import STUDY_FILE
+from swarmp2p.programs.table_program import UNMASKED_TABLE_HINT
 from swarmp2p.sandbox.dry_run import (
     load_project_draft_manifest,
     placeholder_founder_address,

@@ -5,7 +5,15 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 
-from swarmp2p.common.files import fsync_directory, fsync_file, link_or_copy
+from swarmp2p.common.file_names import (
+    BUILTIN_BLOCKCHAIN_DIR,
+    DRAFT_MANIFEST_FILE,
+    INITIAL_MODEL_FILE,
+    MANIFEST_FILE,
+    PEER_HOME_DIR,
+    TRAINING_SCRIPT_DIR,
+)
+from swarmp2p.common.files import fsync_directory, fsync_file, link_or_copy, write_file_readable_by_others
 from swarmp2p.common.home import (
     CONTENT_STORE_FOLDER,
     LOCAL_MODEL_FILE,
@@ -14,22 +22,7 @@ from swarmp2p.common.home import (
     generate_and_save_member_key,
 )
 from swarmp2p.common.member_names import names_file, with_names
-from swarmp2p.common.project_dir import (
-    BEST_MODEL_FILE,
-    BUILTIN_BLOCKCHAIN_DIR,
-    DATA_DIR,
-    DRAFT_MANIFEST_FILE,
-    INITIAL_MODEL_FILE,
-    MANIFEST_FILE,
-    PEER_HOME_DIR,
-    STATEFUL_BEST_MODEL_FILE,
-    TRAINING_SCRIPT_DIR,
-    ProjectDir,
-    save_command_state,
-    write_file_readable_by_others,
-)
-from swarmp2p.common.statistics_program import TOTALS_FILE, find_final_model, holds_statistics
-from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.common.state_files import save_command_state
 from swarmp2p.control.audit.record import Record, load_record, record_path
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
@@ -41,6 +34,9 @@ from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import copy_with_aliases, is_loadable_as_stored
 from swarmp2p.peer.files.saved_models import SavedModels, exported_schema
 from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.programs.project_dir import BEST_MODEL_FILE, DATA_DIR, STATEFUL_BEST_MODEL_FILE, ProjectDir
+from swarmp2p.programs.statistics_program import TOTALS_FILE, find_final_model, holds_statistics
+from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, render_manifest_toml_for_script
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.studies.documents import SiteId, Start

@@ -5,12 +5,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
-from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.audit.record import load_record
 from swarmp2p.control.audit.record_file import RecordInvalid, RecordMissing
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.reporting.external_validation import ExternalValidation
 from swarmp2p.reporting.site_results import results_by_site
 from swarmp2p.reporting.state import DashboardState, dashboard_state_from_record

@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
-from swarmp2p.common.statistics_program import find_final_model
+from swarmp2p.programs.statistics_program import find_final_model
 from swarmp2p.statistics.analyses.program import require_statistics_installed
 from swarmp2p.studies.results.run_folder import RunFolder, has_digest
 from swarmp2p.studies.results.run_results import RunResultReader

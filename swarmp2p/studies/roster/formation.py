@@ -9,9 +9,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from swarmp2p.common.file_names import MANIFEST_FILE, PEER_HOME_DIR
+from swarmp2p.common.files import write_file_readable_by_others
 from swarmp2p.common.home import Home
 from swarmp2p.common.member_names import names_file, with_names
-from swarmp2p.common.project_dir import MANIFEST_FILE, PEER_HOME_DIR, ProjectDir, write_file_readable_by_others
 from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
 from swarmp2p.control.terms.manifest_file import parse_manifest, render, template_text
 from swarmp2p.control.terms.summary import join_with_and
@@ -19,6 +20,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import NO_ADDRESS
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.founding.open import SwarmFoundingCommandOptions, apply_founding_options
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.studies.context import ServiceContext

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import trio
 
-from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE, ProjectDir
 from swarmp2p.control.validator.health import read_chain_health
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_FILE, ProjectDir
 from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.reviews.document import render_document
 from swarmp2p.project.reviews.markdown import escape_plain_text, format_table, join_paragraphs

@@ -10,17 +10,12 @@ import trio
 from pydantic import ValidationError
 
 from swarmp2p import timeouts
+from swarmp2p.common.file_names import MANIFEST_FILE, PEER_HOME_DIR
+from swarmp2p.common.files import write_file_readable_by_others
 from swarmp2p.common.home import KEY_FILE, generate_and_save_member_key, key_of
 from swarmp2p.common.identity import Key
 from swarmp2p.common.member_names import names_file, with_names
-from swarmp2p.common.project_dir import (
-    DATA_DIR,
-    MANIFEST_FILE,
-    PEER_HOME_DIR,
-    read_saved_command_state,
-    save_command_state,
-    write_file_readable_by_others,
-)
+from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.manifest_file import parse_manifest, render
 from swarmp2p.core.config import PeerSettings, with_swarm_facts
@@ -36,6 +31,7 @@ from swarmp2p.peer.hosting.issued_tickets import find_presented_ticket
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.offered_terms import offered_facts
 from swarmp2p.peer.hosting.ticket_store import require_valid_member_name
+from swarmp2p.programs.project_dir import DATA_DIR
 from swarmp2p.studies.documents import Roster, RosterChange, SiteAddress, SiteId, StrictModel, address_of, site_id
 from swarmp2p.studies.roster.changes import PROPOSAL_LIFETIME, find_site, is_forming, next_roster, require_admitted
 from swarmp2p.studies.roster.issued_tickets import IssuedConsortiumTicket

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import trio
 
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE
 from swarmp2p.common.home import Home, key_of
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
 from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, deploy_swarm
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.terms.founder_agreement import Agreement, agree

@@ -9,10 +9,8 @@ from typing import IO
 
 import trio
 
-from swarmp2p.common.job_status import read_job_status
+from swarmp2p.common.file_names import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
-from swarmp2p.common.study_run import RoundLog
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.devchain.embedded.process import open_chain_process
 from swarmp2p.core.errors import (
@@ -25,6 +23,8 @@ from swarmp2p.core.errors import (
     SwarmError,
 )
 from swarmp2p.dataplane.relay.loopback import LOOPBACK, serve_on_loopback
+from swarmp2p.programs.job_status import read_job_status
+from swarmp2p.programs.study_run import RoundLog
 from swarmp2p.studies.chain.service import wait_for_validator
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import MAX_REASON_LENGTH, Abort, Closure, Completion, Failure

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import trio
 
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE
 from swarmp2p.control.audit.record import load_record
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.studies.context import ServiceContext

@@ -10,7 +10,7 @@ from interop.support.counting_learner import CountingLearner
 from swarmp2p import PrivacyBudget, load_weights
 from swarmp2p.adapters.training_loop import TrainingLoop
 from swarmp2p.common.home import key_of
-from swarmp2p.common.table_program import MASKED_SUMS_RULE
+from swarmp2p.common.rule_spelling import MASKED_SUMS_RULE
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.ml.privacy.ledger import Ledger
 from tests.cli.in_process import swarmp2p

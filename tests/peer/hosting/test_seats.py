@@ -8,7 +8,7 @@ import pytest
 
 from swarmp2p.common.home import SEATS_FILE
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import save_command_state
+from swarmp2p.common.state_files import save_command_state
 from swarmp2p.control.terms.roster_facts import Revocation, SeatOffer
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import ConfigError, NotAMember

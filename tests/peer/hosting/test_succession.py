@@ -5,7 +5,7 @@ import pytest
 from swarmp2p import SwarmError
 from swarmp2p.common.home import RECORD_FOLDER
 from swarmp2p.common.identity import Key
-from swarmp2p.common.table_program import MASKED_SUMS_RULE
+from swarmp2p.common.rule_spelling import MASKED_SUMS_RULE
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import Entry, Origin
 from swarmp2p.peer.files.masking_partners import keep_masking_partners

@@ -1,0 +1,275 @@
+"""The options of `swarmp2p fleet` that give an order and report its effect, or list the members."""
+
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import trio
+
+from swarmp2p.common.home import key_of
+from swarmp2p.common.identity import KEY_FILE, Key
+from swarmp2p.common.liveness import running_since
+from swarmp2p.control.audit.record_tally import RecordTally
+from swarmp2p.control.chain.contract import SwarmContract
+from swarmp2p.control.chain.idempotency import open_verified_contract_client
+from swarmp2p.control.chain.interface import Control
+from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP
+from swarmp2p.control.validator.health import LOST_CHAIN_GUIDE, read_chain_health
+from swarmp2p.control.validator.program import MIN_VALIDATORS
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmWaiting
+from swarmp2p.core.training_summary import TrainingSummary
+from swarmp2p.fleet.tickets import FleetTickets
+from swarmp2p.peer.files.home_summary import read_training_summary
+from swarmp2p.peer.hosting.creating import load_own_swarm
+from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.home_description import describe_home
+from swarmp2p.peer.hosting.membership_report import (
+    MemberInfo,
+    Order,
+    describe_renewals,
+    list_members,
+    list_orders,
+    list_seats,
+)
+from swarmp2p.peer.hosting.migration import migrate_home
+from swarmp2p.peer.hosting.outdated_founder import (
+    cancel_recovery,
+    has_nothing_to_continue,
+    is_recovery_ordered,
+    order_recovery,
+    outdated_error,
+    read_missing_merge,
+)
+from swarmp2p.peer.hosting.stored_role import Role
+
+CONFIRMATION_TIMEOUT = 120.0
+"""Seconds for which the command waits for the devices. The order stands afterward too."""
+_POLL_INTERVAL = 0.5
+_START_NODE_HINT = "Start the founder's node with `swarmp2p fleet` or its app"
+
+
+@dataclass(frozen=True, slots=True)
+class OrderRequest:
+    """The options of `swarmp2p fleet` that are orders."""
+
+    revoke: Sequence[str] = ()
+    replace: Sequence[str] = ()
+    extend: float | None = None
+    stop: bool = False
+    rollback: bool = False
+    more_rounds: int | None = None
+    """The rounds by which to continue a stopped swarm, or 0 for its present limit."""
+
+    @property
+    def action(self) -> str | None:
+        return STOP if self.stop else ROLLBACK if self.rollback else None if self.more_rounds is None else CONTINUE
+
+
+class FleetOrders:
+    """The fleet whose founder has the manifest `path` and the directory `home`. Raises `ConfigError` if there is none."""
+
+    def __init__(self, path: Path, home: Path, report: Callable[[str], None]) -> None:
+        if not (home / KEY_FILE).exists():
+            raise ConfigError(
+                f"The home directory {home} has no key, so it is not that of a fleet's founder.",
+                "Pass the --home with which you started `swarmp2p fleet`.",
+            )
+        if describe_home(home, path).role is Role.TICKET_HOLDER:
+            raise ConfigError(
+                f"The member in {home} has joined with a ticket, and only the founder manages the members.",
+                "Run the command with the founder's --home.",
+            )
+        key = key_of(home)
+        if (manifest := load_own_swarm(path, home, key.address)) is None:
+            raise ConfigError(f"There is no {path} here.", "Run the command in the fleet's directory.")
+        self._path = path
+        self._home = home
+        self._manifest = manifest
+        self._report = report
+        self._records = FounderRecords(home, key)
+        migrate_home(home, self._records, manifest.contract)
+        self._tickets = FleetTickets(path.parent, home, report)
+
+    @asynccontextmanager
+    async def _open_contract(self) -> AsyncIterator[SwarmContract]:
+        async with open_verified_contract_client(self._path, Key.generate()) as (contract, _):
+            yield contract
+
+    async def _read_view(self) -> View:
+        try:
+            async with self._open_contract() as contract:
+                return await contract.state()
+        except ChainUnreachable:
+            raise ChainUnreachable("The fleet's blockchain does not answer.", f"{_START_NODE_HINT}.") from None
+
+    async def show_members(self) -> None:
+        """Print the members and the orders."""
+        view = await self._read_view()
+        tickets = self._records.tickets.all()
+        roster = self._records.roster.current
+        has_validators = self._records.has_validators
+        members = list_members(roster, self._manifest, view, time.time(), tickets, has_validators=has_validators)
+        async with self._open_contract() as contract:  # The record can lag behind the chain.
+            tally = await RecordTally(self._home, self._manifest).read(view, contract.rpc)
+        summary = read_training_summary(self._home, self._manifest, view, tally)
+        for line in _format_members(members, summary):
+            self._report(line)
+        for order in list_orders(roster, self._manifest, summary):
+            if order.action != "revoke" or order.waits_for:
+                self._report(str(order))
+        if (health := read_chain_health(self._home)) and (health.stalled or (health.validators and health.spare < 0)):
+            self._report(" ".join([*health.describe(), "Until it continues, nobody can join, vote or train."]))
+
+    async def give(self, request: OrderRequest) -> None:
+        """Store orders for the founder's node, and wait until the chain shows their effect.
+
+        Raises:
+            ConfigError: If there is no such device, or an order does not suit the swarm's state.
+            SwarmWaiting: If an order is stored, but has not taken full effect yet.
+        """
+        seats_before = self._count_seats()
+        removes_needed_validator = self._is_chain_dependent_on([*request.revoke, *request.replace])
+        await self._store(request)
+        if removes_needed_validator:
+            self._report(
+                "The blockchain needs a validator that this order removes, and waits for it to hand over. If that device "
+                f"is lost, the blockchain has stopped, and nobody can join or be expelled. See {LOST_CHAIN_GUIDE}."
+            )
+        if (seats := self._count_seats()) < MIN_VALIDATORS <= seats_before:
+            remedy = "Start the replacement soon."
+            if request.revoke:
+                remedy = "Offer a seat to another device with `swarmp2p fleet --seat NAME`."
+            self._report(
+                f"Only {seats} seats remain, so one site will validate alone, and training stops while it is "
+                f"offline. {remedy}"
+            )
+        try:
+            async with self._open_contract() as contract:
+                if request.replace:
+                    await self._write_tickets(contract, request.replace)
+                pending = await self._wait_for_effect(contract, request)
+        except ChainUnreachable:
+            if request.action not in (CONTINUE, ROLLBACK) or not self._has_next_part():
+                raise SwarmWaiting(
+                    "The order is stored, but the fleet's blockchain does not answer.",
+                    f"{_START_NODE_HINT}, which passes the order on{' and writes the new ticket' * bool(request.replace)}.",
+                ) from None
+            pending = []  # The founder restarts its chain for a handover.
+        if cancelled := [order for order in pending if order.state == "cancelled"]:
+            raise ConfigError(
+                " ".join(map(str, cancelled)), "The founder's log and `swarmp2p status` show what happened instead."
+            )
+        if pending:
+            raise SwarmWaiting(
+                " ".join(map(str, pending)),
+                "Keep the founder's node running. Devices follow a stored order when they connect, and "
+                "`swarmp2p fleet --members` shows its progress.",
+            )
+        for name in request.revoke:
+            self._report(f"Revoked {name}.")
+        if request.extend is not None:
+            self._report(f"All memberships last for at least {request.extend:g} more days.")
+        if request.action is not None:
+            effects = {STOP: "has stopped", ROLLBACK: "has returned to its best model", CONTINUE: "continues"}
+            self._report(f"The swarm {effects[request.action]}.")
+
+    def _is_chain_dependent_on(self, names: Sequence[str]) -> bool:
+        accounts = [f"0x{key.hex()}" for key, name in self._records.roster.refresh().names.items() if name in names]
+        return (health := read_chain_health(self._home)) is not None and health.stops_without(accounts)
+
+    def _count_seats(self) -> int:
+        """Count the founder's seat, and those that devices have taken."""
+        roster = self._records.roster.refresh()
+        return len(list_seats(roster, self._manifest, has_validators=self._records.has_validators))
+
+    def _has_next_part(self) -> bool:
+        return self._manifest.contract in self._records.roster.refresh().continued
+
+    async def recover(self) -> None:
+        """Order the running founder to recover once its members have proved it out of date, and wait until it has."""
+        home = self._home
+        contract = self._manifest.contract
+        if running_since(home) is None and read_missing_merge(home, contract) is None:
+            raise ConfigError(
+                "The members can report only to a running founder.", f"{_START_NODE_HINT}, and try again."
+            )
+        self._report("Waiting for the devices.")
+        order_recovery(home)  # With the order in place, the founder and the devices have nothing to warn of.
+        try:
+            with trio.move_on_after(2 * CONFIRMATION_TIMEOUT):
+                while is_recovery_ordered(home):  # The founder drops the order once it runs the next part.
+                    if has_nothing_to_continue(home):
+                        self._report(str(outdated_error(home)))
+                        return
+                    await trio.sleep(_POLL_INTERVAL)
+                self._report("The swarm has recovered. The founder's log names the model from which it continues.")
+                return
+        finally:
+            is_outdated = read_missing_merge(home, contract) is not None
+            if not is_outdated:
+                cancel_recovery(home)
+        if is_outdated:
+            raise SwarmWaiting(
+                "The order is stored, but has not taken effect yet.", "Keep the founder and the devices running."
+            )
+        self._report("No member has proved that this founder is out of date, so nothing was changed.")
+
+    async def _store(self, request: OrderRequest) -> None:
+        records, contract = self._records, self._manifest.contract
+        records.require_known_names([*request.revoke, *request.replace])
+        if request.rollback:
+            records.roll_back(contract, await self._read_view(), self._manifest.contracts)
+        elif request.more_rounds is not None:
+            records.continue_for(contract, await self._read_view(), request.more_rounds or None)
+        elif request.stop:
+            records.stop(contract)
+        records.revoke(request.revoke)
+        for name in dict.fromkeys(request.replace):
+            records.replace(name)
+        if request.extend is not None:
+            records.extend(request.extend)
+
+    async def _write_tickets(self, contract: Control, names: Sequence[str]) -> None:
+        key = self._records.key
+        self._tickets.write_files(self._manifest.name, key, (await contract.addresses()).get(key.address, ()))
+        for name in names:
+            self._report(
+                f"The old ticket and key of {name} no longer work. Use the new ticket with a new home directory."
+            )
+
+    async def _wait_for_effect(self, contract: Control, request: OrderRequest) -> list[Order]:
+        """Return the orders that are not done in time. A replaced key's expulsion may need the new device's vote."""
+        view = await contract.state()
+        if request != OrderRequest(replace=request.replace):
+            advice = " Start any that exited when the swarm stopped." if request.action == CONTINUE else ""
+            self._report(f"Waiting for the devices.{advice}")
+        with trio.move_on_after(CONFIRMATION_TIMEOUT):
+            while any(order.waits_for for order in self._find_open_orders(request, view)):
+                view = await contract.wait_for_change(view, _POLL_INTERVAL)
+        return self._find_open_orders(request, view)
+
+    def _find_open_orders(self, request: OrderRequest, view: View) -> list[Order]:
+        roster = self._records.roster.refresh()
+        summary = read_training_summary(self._home, self._manifest, view)
+        orders = list_orders(roster, self._manifest, summary)
+        given = [order for order in orders if order.member in request.revoke]
+        if request.extend is not None:
+            given.append(describe_renewals(roster, self._manifest, summary))
+        actions = {request.action, RETURN} if request.action in (ROLLBACK, CONTINUE) else {request.action}
+        given += [order for order in orders if order.action in actions][-1:]
+        return [order for order in given if order.state != "done"]
+
+
+def _format_members(members: Sequence[MemberInfo], summary: TrainingSummary) -> Iterator[str]:
+    rows = [("Name", "State", "Expires", "Last round", "Seat", "Key")]
+    for member in members:
+        expires = "-" if member.expires is None else f"{member.expires:%Y-%m-%d}"
+        seat = "yes" if member.seat else "no"
+        last_round = member.last_round and summary.round_in_progress(member.last_round)
+        rows.append((member.name, member.state, expires, str(last_round or "-"), seat, member.address or "-"))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
