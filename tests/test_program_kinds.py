@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import swarmp2p
-from swarmp2p.cli.run import make_script_runner
+from swarmp2p.cli.run_project import make_script_runner
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.programs.project_dir import ProjectDir

@@ -15,6 +15,8 @@ from swarmp2p.adapters.boosted_model import BoostedModel, describe_table, requir
 from swarmp2p.adapters.boosting_masked import MaskedSite
 from swarmp2p.adapters.boosting_rows import SiteData, SiteRows
 from swarmp2p.adapters.boosting_site import Site
+from swarmp2p.adapters.script_host import find_script_host, find_site_minimum
+from swarmp2p.adapters.site_minimum import SiteMinimum
 from swarmp2p.adapters.table_encoding import encode_training_table
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.common.extras import require_package_extra_installed
@@ -50,8 +52,6 @@ from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.programs.study_parameters import VALIDATION_PARAMETER
 from swarmp2p.programs.table_program import masked_fit_terms
-from swarmp2p.sandbox.script_api import get_script_context
-from swarmp2p.sandbox.site_minimum import SiteMinimum, find_site_minimum
 from swarmp2p.tables.patient_split import number_patients
 
 MAX_DEPTH = 10
@@ -174,7 +174,7 @@ class BoostingLearner(BoostedModel):
         self._update: Tensors | None = None
         self._metadata = self._describe({}).metadata
         live_scalers.add(self)
-        if patients is None or get_script_context() is None:  # Otherwise, `read_table` has named them with their rows.
+        if patients is None or find_script_host() is None:  # Otherwise, `read_table` has named them with their rows.
             columns = [*zip(table.numeric, table.inputs.T, strict=False)]
             columns += [] if table.classes else [(data.outcome_name, table.targets[:, 0])]
             for finding in describe_extreme_columns(columns):
@@ -245,7 +245,7 @@ class BoostingLearner(BoostedModel):
             self._exposure = plan.exposure
             if plan.exposure.secret:
                 # With the same random numbers, the noise in one fit's totals would cancel that in another's.
-                context = get_script_context()
+                context = find_script_host()
                 earlier_fits = context and context.peer_settings.get("earlier_fits")
                 self._site.secret = f"{plan.exposure.secret}{earlier_fits or ''}"
             self._place = plan.place
@@ -255,7 +255,7 @@ class BoostingLearner(BoostedModel):
             is_finished_fit = self.finished and is_fixed_fit(self._model) and not plan.exposure.is_alone
             if is_finished_fit and not self._has_trained_model():
                 self._site.warn_of_finished_model()
-        elif (context := get_script_context()) and (
+        elif (context := find_script_host()) and (
             not self._exposure.is_masked or context.params.get(VALIDATION_PARAMETER)
         ):
             # This is a trial run. A validation site never has to decide, and any other is asked once its fit has begun.
@@ -490,7 +490,7 @@ def _require_positive(name: str, value: Any, maximum: float) -> None:
 
 def _check_project_rule() -> Exposure:
     """Refuse a project's unsuitable merge rule before its swarm exists, and return what it shows of the updates."""
-    if (context := get_script_context()) is None:
+    if (context := find_script_host()) is None:
         return Exposure()
     simulated = context.peer_settings.get("part") or {}
     rule = rule_from_draft(simulated.get("rule", context.terms.rule))

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.adapters.boosting_rows import SiteData, SiteRows
+from swarmp2p.adapters.site_minimum import SiteMinimum
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.linear import Tensors
@@ -25,7 +26,6 @@ from swarmp2p.ml.disclosure.training_rows import CheckedRows, check_training_row
 from swarmp2p.ml.disclosure.withholding import impute_few_gaps
 from swarmp2p.ml.tabular.declared_ranges import UNBOUNDED, Range
 from swarmp2p.ml.tabular.scaling import FloatArray
-from swarmp2p.sandbox.site_minimum import SiteMinimum
 
 CHANGED_TABLE_PROBLEM = (
     "This site's table has changed since the fit began. By comparing the sums, other members could recover the patients who "

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.adapters.script_host import find_site_minimum
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.disclosure.rare_values import hide_rare_numbers
 from swarmp2p.ml.disclosure.sums import release_large, whole_site
@@ -25,7 +26,6 @@ from swarmp2p.ml.tabular.scaling import (
     live_scalers,
     power_of_two_scaled_std_devs,
 )
-from swarmp2p.sandbox.site_minimum import find_site_minimum
 
 _log = logging.getLogger(__name__)
 

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any, cast
 
 from swarmp2p.adapters.keywords import NewSwarm
+from swarmp2p.adapters.script_host import find_script_host, load_swarm_manifest_for_script
 from swarmp2p.adapters.swarm_access import has_ticket_or_create
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.rule import parse_rule_id
 from swarmp2p.peer.options import PeerOptions
-from swarmp2p.sandbox.script_api import get_script_context, load_swarm_manifest_for_script
 
 
 class RelativeWeight(int):
@@ -210,7 +210,7 @@ def explain_missing_callback_arguments[ConstructorT: Callable[..., None]](
     def decorate(init: ConstructorT) -> ConstructorT:
         @functools.wraps(init)
         def checked_init(self: object, *args: Any, **kwargs: Any) -> None:
-            if not (args or "manifest" in kwargs or has_ticket_or_create(kwargs)) and get_script_context() is None:
+            if not (args or "manifest" in kwargs or has_ticket_or_create(kwargs)) and find_script_host() is None:
                 known = kwargs.keys() - {
                     *HPE_TO_SWARMP2P_ARGUMENT_NAMES,
                     *ARGUMENTS_FIXED_BY_MANIFEST,

@@ -4,10 +4,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, Required, TypeAlias, TypedDict
 
+from swarmp2p.adapters.script_host import PredictFunction
 from swarmp2p.peer.events import Round
 from swarmp2p.peer.hosting.keywords import CreateKeywords, Terms, TicketKeywords
 from swarmp2p.peer.options import OpenKeywords
-from swarmp2p.sandbox.prediction import PredictFunction
 
 PostTrainingParticipationMode: TypeAlias = Literal["stop", "active", "snapshot", "inactive", "leave"]
 """The values of `on_train_end`, which says what happens if a member's training ends before the swarm does."""

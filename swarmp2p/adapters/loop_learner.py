@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeAlias
 from swarmp2p.adapters.extra_state import ExtraState
 from swarmp2p.adapters.keywords import PostTrainingParticipationMode
 from swarmp2p.adapters.row_minimum import RowMinimum
+from swarmp2p.adapters.script_host import PredictFunction, ScriptHost
 from swarmp2p.core.errors import SwarmError, SwarmWaiting
 from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
@@ -27,10 +28,6 @@ from swarmp2p.peer.training.learner_capabilities import (
 )
 from swarmp2p.peer.training.scoring import preserving_weights
 from swarmp2p.peer.training.shared_weights import checksum_learner
-from swarmp2p.sandbox.prediction import PredictFunction
-from swarmp2p.sandbox.script_api import (
-    TrainingScriptContext,
-)
 
 SHUTDOWN_POLL_INTERVAL = 1.0
 """Seconds between a waiting thread's checks of whether the process was asked to terminate."""
@@ -319,10 +316,10 @@ class TrainingThreadProxyLearner:
 
         return lambda rows: self._call_in_training_thread(lambda: apply(rows))
 
-    def connect_state_keeper(self, context: TrainingScriptContext) -> None:
+    def connect_state_keeper(self, host: ScriptHost) -> None:
         """Let a model that spans several ranks save and restore the objects of `register_checkpoint` on all of them."""
         if (transfer := getattr(self._model, "transfer_state", None)) is not None:
-            context.state_keeper.transfer_on_all_ranks = lambda saves, number: self._call_in_training_thread(
+            host.state_keeper.transfer_on_all_ranks = lambda saves, number: self._call_in_training_thread(
                 lambda: transfer(saves, number)
             )
 

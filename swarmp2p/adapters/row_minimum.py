@@ -3,9 +3,10 @@
 from collections.abc import Iterable
 from functools import cached_property
 
+from swarmp2p.adapters.script_host import find_site_minimum
+from swarmp2p.adapters.site_minimum import SiteMinimum
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.disclosure.update_rows import RowReport
-from swarmp2p.sandbox.site_minimum import SiteMinimum, find_site_minimum
 
 __all__ = ["RowMinimum", "RowReport", "rows_in_weight"]
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from swarmp2p.sandbox.site_minimum import SiteMinimum
+from swarmp2p.adapters.site_minimum import SiteMinimum
 
 MAX_RARE_OUTCOME_SHARE = 1 / 6
 """The share of a site's rows below which the smaller of two classes is a rare outcome, rather than part of a small site."""

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarmp2p.adapters.keywords import NewSwarm
+from swarmp2p.adapters.script_host import find_script_host, load_swarm_manifest_for_script
 from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, current_experiment, require_valid_experiment_name
 from swarmp2p.common.file_names import MANIFEST_FILE
@@ -16,7 +17,6 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.hosting.keywords import DraftWithDefaults
 from swarmp2p.peer.options import DEFAULT_PEER_DATA_DIR, require_known_keywords
 from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
-from swarmp2p.sandbox.script_api import get_script_context, load_swarm_manifest_for_script
 
 if TYPE_CHECKING:
     from swarmp2p.peer import BlockingSwarmPeer
@@ -57,7 +57,7 @@ class SwarmAccess:
                 )
             return
         has_manual_setup = any(value is not None for value in (manifest, *map(options.get, ("invitation", "network"))))
-        if has_manual_setup or get_script_context() is not None:
+        if has_manual_setup or find_script_host() is not None:
             raise ConfigError(
                 "`ticket` and `create` cannot be used with a manifest, `invitation` or `network`, or in a project's script.",
                 "The first positional argument is the manifest, so use names, as in SwarmCallback(model=model, ticket=…).",

@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callback_arguments
 from swarmp2p.adapters.keywords import CallbackKeywords, select_declared_classes
+from swarmp2p.adapters.script_host import load_swarm_manifest_for_script
 from swarmp2p.adapters.swarm_access import has_ticket_or_create
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector, require_callback_argument
 from swarmp2p.adapters.torch_distributed import wait_for_all_ranks, world_size
@@ -24,7 +25,6 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES
 from swarmp2p.ml.privacy.budget import PrivacyBudget, require_budget_or_none, resolve_privacy_budget
-from swarmp2p.sandbox.script_api import load_swarm_manifest_for_script
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks

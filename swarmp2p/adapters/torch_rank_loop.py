@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Self
 from multiformats import CID
 
 from swarmp2p.adapters.extra_state import load_on_all_ranks
+from swarmp2p.adapters.script_host import ScriptPeer
 from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, world_size
 from swarmp2p.adapters.torch_replicas import DataParallelReplicaGroup
@@ -20,7 +21,6 @@ from swarmp2p.adapters.training_loop import TrainingLoop
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.peer.events import Result, Round
-from swarmp2p.sandbox.script_api import ScriptSidePeerProxy
 
 if TYPE_CHECKING:
     from swarmp2p.peer import BlockingSwarmPeer
@@ -131,7 +131,7 @@ class MultiRankTrainingLoop(TrainingLoop):
         return super().progress if self._mirrored is None else self._mirrored.progress
 
     @property
-    def peer(self) -> "BlockingSwarmPeer | ScriptSidePeerProxy":
+    def peer(self) -> "BlockingSwarmPeer | ScriptPeer":
         """The swarm peer behind this loop, as in `TrainingLoop.peer`. In a distributed job, only rank 0 has one."""
         if self._mirrored is not None:
             raise SwarmError(

@@ -11,12 +11,11 @@ from typing import Any, TypeAlias
 import torch
 from torch import distributed
 
+from swarmp2p.adapters.script_host import OtherRankFailed, find_script_host
 from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, world_size
 from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.ml.merge.tensors import read_weights, write_weights
-from swarmp2p.sandbox.rank_processes import OtherRankFailed
-from swarmp2p.sandbox.script_api import get_script_context
 
 _Layout: TypeAlias = Sequence[tuple[str, list[int], torch.dtype]]
 _log = logging.getLogger(__name__)
@@ -70,7 +69,7 @@ class DataParallelReplicaGroup:
         """The error that ended a step on rank 0. The other ranks may still be inside that step, and get no commands."""
         self._loaded_sample: torch.Tensor | None = None
         self._has_warned_about_metrics = False
-        self._script = get_script_context()
+        self._script = find_script_host()
         if self._script is not None:
             self._script.connected_ranks = self._rank_count
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace, TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, get_args
+from typing import TYPE_CHECKING, Any, Literal, Self, cast, get_args
 
 from swarmp2p.adapters.extra_state import as_extra_state
 from swarmp2p.adapters.hpe_swarm_learning_arguments import RelativeWeight, accepts_hpe_arguments
@@ -18,6 +18,7 @@ from swarmp2p.adapters.keywords import PostTrainingParticipationMode as PostTrai
 from swarmp2p.adapters.loop_learner import EvaluateFunction, TrainingThreadProxyLearner
 from swarmp2p.adapters.loop_learner import LoopModel as LoopModel
 from swarmp2p.adapters.row_minimum import RowMinimum, rows_in_weight
+from swarmp2p.adapters.script_host import PredictFunction, ScriptPeer, find_script_host, require_script_host
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.common.files import require_safe_output_path
@@ -36,12 +37,6 @@ from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.ended_loops import has_end
 from swarmp2p.peer.training.learner_capabilities import (
     LearnerCapabilities,
-)
-from swarmp2p.sandbox.prediction import PredictFunction
-from swarmp2p.sandbox.script_api import (
-    ScriptSidePeerProxy,
-    get_script_context,
-    lasting_output_path,
 )
 
 if TYPE_CHECKING:
@@ -220,7 +215,7 @@ class TrainingLoop:
         self.result: Result | None = None
         """The swarm's final result, or `None` while the swarm is running."""
 
-    def _create_peer(self, *arguments: Any, **options: Any) -> "BlockingSwarmPeer | ScriptSidePeerProxy":
+    def _create_peer(self, *arguments: Any, **options: Any) -> "BlockingSwarmPeer | ScriptPeer":
         return _create_peer(*arguments, **options)
 
     def _close_interrupted_loop(self) -> None:
@@ -243,8 +238,8 @@ class TrainingLoop:
         self._peer_thread = threading.Thread(target=self._run_peer, name="swarmp2p-loop", daemon=True)
         self._peer_thread.start()
         try:
-            if not isinstance(self._peer, ScriptSidePeerProxy):
-                self._access.issue_tickets(self._peer)
+            if self._access.uses_tickets:
+                self._access.issue_tickets(cast("BlockingSwarmPeer", self._peer))
             self._learner.serve_requests(self._timeout)  # The model loads the head before the first batch.
             self._learner.pop_new_weights_flag()
             self._default_model = self._access.terms().default_model
@@ -256,7 +251,7 @@ class TrainingLoop:
                 raise self._second_run_error()
             if self.stopped:
                 self._after_merge()
-            has_no_progress_output = self._on_round is None and not isinstance(self._peer, ScriptSidePeerProxy)
+            has_no_progress_output = self._on_round is None and self._access.manifest is not None
             if (
                 has_no_progress_output and not self.stopped
             ):  # This is a warning because few scripts display lower log levels.
@@ -362,7 +357,7 @@ class TrainingLoop:
         self._learner.shutdown_requested = told_to_end
 
     @property
-    def peer(self) -> "BlockingSwarmPeer | ScriptSidePeerProxy":
+    def peer(self) -> "BlockingSwarmPeer | ScriptPeer":
         """The swarm peer behind this loop, which provides `head` (the latest merged model), `best` (the best one) and
         `status()`.
         """
@@ -389,7 +384,8 @@ class TrainingLoop:
         save_state_dict = getattr(self._model, "_save_state_dict", None)
         if save_state_dict is None or Path(path).suffix not in TORCH_PICKLE_SUFFIXES:
             return self._peer.export(path, which)
-        destination = require_safe_output_path(lasting_output_path(Path(path)))
+        host = find_script_host()
+        destination = require_safe_output_path(Path(path) if host is None else host.lasting_output_path(Path(path)))
         with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temp_dir:
             merged = self._peer.export(Path(temp_dir) / "model.safetensors", which)
             save_state_dict(merged, self._learner.find_personal_weights(which), destination)
@@ -546,9 +542,7 @@ class TrainingLoop:
 
     def _after_merge(self) -> None:
         self._report_new_rounds()
-        if isinstance(
-            self._peer, ScriptSidePeerProxy
-        ):  # This peer may learn of a round only together with the next one.
+        if self._access.manifest is None:  # A script's peer may learn of a round only together with the next one.
             self._round_counts = self._peer.status().merged_rounds, self._peer.status().max_rounds
         if self._learner.ended:  # After a stop by vote, the model may hold weights that were never merged.
             self._load_final_model()
@@ -604,17 +598,17 @@ def _create_peer(
     timeout: float | None,
     predict: PredictFunction | None,
     **options: Any,
-) -> "BlockingSwarmPeer | ScriptSidePeerProxy":
+) -> "BlockingSwarmPeer | ScriptPeer":
     if access.manifest is not None:
         return access.make_peer(learner=loop_learner, weight=weight, timeout=timeout, **options)
-    peer = ScriptSidePeerProxy(loop_learner, weight, predict and loop_learner.wrap_predict(predict))
+    host = require_script_host()
+    peer = host.make_peer(loop_learner, weight, predict and loop_learner.wrap_predict(predict))
     if given_options := [name for name, value in options.items() if value is not None]:
         raise ConfigError(
             f"`{given_options[0]}` is a per-member setting, so it cannot be set in the project's shared training script.",
             "Remove the argument, and pass the setting to `swarmp2p run` instead.",
         )
-    if (context := get_script_context()) is not None:
-        loop_learner.connect_state_keeper(context)
+    loop_learner.connect_state_keeper(host)
     return peer
 
 

@@ -18,9 +18,9 @@ import numpy as np
 import xgboost
 from numpy.typing import NDArray
 
+from swarmp2p.adapters.site_minimum import SiteMinimum
 from swarmp2p.adapters.small_classes import select_usable_rows
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.sandbox.site_minimum import SiteMinimum
 
 _CACHED_COLUMNS = 256
 _LARGEST_VALUE = float(np.finfo(np.float32).max)

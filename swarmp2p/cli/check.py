@@ -102,7 +102,7 @@ def _run_checks(
     if manifest.exists() and (not has_ended or (manifest.parent / STUDIES_DIR).is_dir()):
         _check_validator(manifest, home, report)
     if folder is not None:
-        from swarmp2p.cli.run import make_script_runner
+        from swarmp2p.cli.run_project import make_script_runner
         from swarmp2p.project.diagnostics.program_checks import check_project_training_script
         from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 

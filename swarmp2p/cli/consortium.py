@@ -22,7 +22,8 @@ from swarmp2p.cli.fit_decision import answer_open_question
 from swarmp2p.cli.history_source import HistorySource
 from swarmp2p.cli.purpose import purpose_option, settle_purpose
 from swarmp2p.cli.roster import join_consortium, open_consortium
-from swarmp2p.cli.run import execute_run_command, exit_for_restart_on_error, make_script_runner
+from swarmp2p.cli.run import execute_run_command, exit_for_restart_on_error
+from swarmp2p.cli.run_project import make_script_runner
 from swarmp2p.cli.signing import resolve_account, sign_document
 from swarmp2p.cli.table_codes import ask_about_codes
 from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE, INITIAL_MODEL_FILE, MANIFEST_FILE, PEER_HOME_DIR

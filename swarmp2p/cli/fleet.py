@@ -13,7 +13,7 @@ from swarmp2p.cli.console import echo
 from swarmp2p.cli.home_chain import use_chain
 from swarmp2p.cli.run import exit_for_restart_on_error, open_peer_and_train_until_stopped
 from swarmp2p.cli.run_output import create_run_output
-from swarmp2p.cli.swarm_selection import choose_manifest
+from swarmp2p.cli.swarm_selection import choose_manifest, find_project
 from swarmp2p.common.file_names import MANIFEST_FILE
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.tracebacks import unwrapped
@@ -179,6 +179,11 @@ def fleet_command(
                 with use_chain(home, manifest):
                     trio.run(fleet.show_members)
         return
+    if find_project(folder) is not None:
+        raise ConfigError(
+            "This is a project folder with a training script, but the devices of a fleet run their own learner.",
+            "Invite partners with `swarmp2p open`, or run `swarmp2p fleet` in another directory.",
+        )
     with create_run_output("plain", as_json=False, manifest=manifest) as output, unwrapped():
         try:
             arguments, node = plan_fleet(folder, home, request, node_options, output.print_message)

@@ -8,8 +8,8 @@ import click
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
+from swarmp2p.common.file_names import STUDIES_DIR
 from swarmp2p.common.liveness import running_since
-from swarmp2p.programs.study_run import STUDIES_DIR
 
 
 @click.command("health")

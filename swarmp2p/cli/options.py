@@ -11,7 +11,13 @@ from typing import Any, Protocol, cast
 import click
 from click.core import ParameterSource
 
-from swarmp2p.cli.swarm_selection import choose_manifest, explain_missing_manifest, is_project, resolve_project_home
+from swarmp2p.cli.swarm_selection import (
+    choose_manifest,
+    explain_missing_manifest,
+    find_project,
+    is_project,
+    resolve_project_home,
+)
 from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     MANIFEST_FILE,
@@ -25,8 +31,6 @@ from swarmp2p.common.identity import parse_address
 from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR, split_endpoints
 from swarmp2p.core.errors import ConfigError, contains_secret
 from swarmp2p.core.types import Address
-from swarmp2p.programs.earlier_fits import describe_earlier_fit
-from swarmp2p.programs.project_dir import ProjectDir
 
 
 class OptionDecorator(Protocol):
@@ -382,7 +386,9 @@ def require_manifest(manifest: Path) -> Path:
         )
     if not manifest.exists():
         path = manifest.absolute()
-        if ProjectDir.detect(path.parent) is not None and path.name == MANIFEST_FILE:
+        if find_project(path.parent) is not None and path.name == MANIFEST_FILE:
+            from swarmp2p.programs.earlier_fits import describe_earlier_fit
+
             hint = f"{describe_next_setup_step(path.parent)} {describe_earlier_fit(path.parent / PEER_HOME_DIR)}"
             raise ConfigError("This project's swarm has not been created yet.", hint.rstrip())
         ctx = click.get_current_context(silent=True)

@@ -8,9 +8,9 @@ import click
 from swarmp2p.cli import options
 from swarmp2p.cli.signing import write_csv
 from swarmp2p.common.csv_output import format_csv
-from swarmp2p.common.file_names import TRAINING_SCRIPT_DIR
+from swarmp2p.common.file_names import BEST_MODEL_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.programs.project_dir import BEST_MODEL_FILE, DATA_DIR, ProjectDir
+from swarmp2p.programs.project_dir import DATA_DIR, ProjectDir
 
 
 @click.command("predict")

@@ -21,19 +21,17 @@ from swarmp2p.cli.pending_votes import announce_pending_votes
 from swarmp2p.cli.run_output import PlainTextRunOutput, create_run_output
 from swarmp2p.cli.signing import with_max_gas_price
 from swarmp2p.cli.stdin_watcher import stop_when_stdin_closes
+from swarmp2p.cli.swarm_selection import find_project
 from swarmp2p.common.experiment_names import EXPERIMENT_FILE
-from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE, PEER_HOME_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import key_of
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.invalid_hostnames import InvalidHostnameResolver
 from swarmp2p.common.liveness import mark_running
 from swarmp2p.common.loopback_only import refuse_remote_connections
-from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import (
     ChainUnreachable,
-    ConfigError,
     ContentUnavailable,
     LearnerFailed,
     PortInUse,
@@ -41,9 +39,7 @@ from swarmp2p.core.errors import (
     SchemaMismatch,
     SwarmError,
 )
-from swarmp2p.programs.program_kinds import kind_in
-from swarmp2p.programs.project_dir import ProjectDir
-from swarmp2p.project.diagnostics.event_log import record_command, record_peer_events
+from swarmp2p.peer.status.event_log import record_peer_events
 
 if TYPE_CHECKING:
     from swarmp2p.fleet.founder import FleetNodeServices
@@ -79,74 +75,6 @@ def exit_for_restart_on_error() -> Iterator[None]:
             raise
         traceback.print_exc()  # An unexpected error may not recur.
     sys.exit(os.EX_TEMPFAIL)
-
-
-def make_script_runner(
-    folder: ProjectDir,
-    home: Path,
-    unconfined: bool,
-    patience: float,
-    *,
-    require_member: bool = False,
-    ranks: int | None = None,
-    launcher: str | None = None,
-) -> "TrainingScriptRunner":
-    """Build the settings with which a project's training script is run.
-
-    Args:
-        folder: The project directory.
-        home: The member's home directory.
-        unconfined: Whether to run the script without the sandbox.
-        patience: Seconds after which a silent script counts as hung.
-        require_member: Whether the command only works for a member that has joined.
-        ranks: The number of processes that run the script, if the command line overrides the site's setting.
-        launcher: The command that runs the script as a cluster job, if the command line overrides the site's setting.
-
-    Raises:
-        ConfigError: If `swarmp2p accept` has not finished in this project, and `require_member` or `unconfined` is set.
-            Also if the program does not support `ranks`.
-    """
-    from swarmp2p.sandbox.dry_run import TrainingScriptRunner
-    from swarmp2p.sandbox.site_settings import parse_launcher
-
-    accept_state = read_saved_command_state(folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE)
-    if require_member and accept_state and not accept_state.get("joined"):
-        raise ConfigError("You have not joined this swarm yet.", "Run `swarmp2p accept` to finish joining.")
-    if unconfined and accept_state and not accept_state.get("joined"):
-        raise ConfigError(
-            "Cannot run the swarm's training script without a sandbox before you have approved the script and "
-            "joined the swarm.",
-            "Run `swarmp2p accept --no-sandbox`, which asks for your approval first.",
-        )
-    kind_in(folder.path).require_run_options(ranks=ranks)
-    words = None if launcher is None else parse_launcher(launcher, "--launcher")
-    return TrainingScriptRunner(folder, home.expanduser().resolve(), not unconfined, patience, ranks, words)
-
-
-def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
-    """Train the project's script on local data only, which gives a baseline model to compare with."""
-    from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
-    from swarmp2p.sandbox.dry_run import (
-        load_project_swarm_settings,
-        print_to_stderr,
-        train_local_only_baseline,
-    )
-    from swarmp2p.tables.script_label import require_one_label
-
-    kind_in(runner.folder.path).require_run_options(alone=True)
-    terms = load_project_swarm_settings(runner.folder)
-    program = TrainingScriptBundle.read(runner.folder / TRAINING_SCRIPT_DIR)
-    if not terms.founded:
-        require_one_label(program.files)
-    if not runner.has_approved:
-        print_to_stderr(
-            "You have not joined the swarm yet, so the training script runs with the resource limits of a trial "
-            "run, and its results/ directory is discarded."
-        )
-    with runner.trial(program, terms, approved=runner.has_approved) as make_learner:
-        results = runner.clear_trial_output(alone=True)
-        learner = make_learner(say=print_to_stderr, results=results, keeps_output=runner.has_approved)
-        train_local_only_baseline(learner, runner.folder, terms, runner.home)
 
 
 @click.command("run")
@@ -307,7 +235,7 @@ def _run_learner_or_script(
     patience: float,
     kwargs: dict[str, Any],
 ) -> None:
-    folder = ProjectDir.detect(manifest.parent)
+    folder = find_project(manifest.parent)
     kwargs["outer"] = _pop_parent_swarm_options(kwargs, has_learner=learner is not None)
     overrides = {name: value for name in ("ranks", "launcher") if (value := kwargs.pop(name)) is not None}
     if learner is not None and overrides:
@@ -326,12 +254,16 @@ def _run_learner_or_script(
     if learner is not None or folder is None:
         options.require_manifest(manifest)
         if alone or learner is None:
+            from swarmp2p.programs.project_dir import ProjectDir
+
             ProjectDir.require(manifest.parent, "" if alone else "pass your learner as MODULE:LEARNER")
         execute_run_command(manifest, home, learner, **kwargs)
         return
+    from swarmp2p.cli.run_project import make_script_runner, train_local_baseline
+
     runner = make_script_runner(folder, home, unconfined, patience, require_member=not alone, **overrides)
     if alone:
-        _train_local_baseline(runner)
+        train_local_baseline(runner)
     else:
         execute_run_command(options.require_manifest(manifest), home, runner, **kwargs)
 
@@ -418,18 +350,10 @@ def execute_run_command(
                 _prepare_home(ticket, experiment, allow_validator, manifest, open_kwargs)
                 terms = load_manifest(manifest)
         elif trainer is not None:
-            from swarmp2p.project.fits.progress import describe_resumed_fit, require_trainable_fit
-            from swarmp2p.project.member_background_tasks import MemberNodeServices
+            from swarmp2p.cli.run_project import start_script
 
-            kind_in(trainer.folder.path).require_run_options(exports=bool(export or keep_best))
-            require_trainable_fit(trainer.folder.path, trainer.home, terms)
-            if hint := describe_resumed_fit(trainer.folder.path, trainer.home, terms):
-                output.print_message(hint)
-            stack.enter_context(record_command(expand_user(home)))
-            node = stack.enter_context(
-                MemberNodeServices(trainer, terms, output.print_message, output.on_script_output)
-            )
-            open_kwargs, output.runs_script = node.peer_options(open_kwargs), True
+            node = stack.enter_context(start_script(trainer, terms, output, exports=bool(export or keep_best)))
+            open_kwargs = node.peer_options(open_kwargs)
             output.shows_hashes = log == "plain"
         if max_gas_price is not None:
             open_kwargs["settings"] = with_max_gas_price(terms, max_gas_price).settings
@@ -521,7 +445,6 @@ async def open_peer_and_train_until_stopped(
         keep_model: The file that is kept up to date with the swarm's default model, if any.
     """
     from swarmp2p.peer import SwarmPeer
-    from swarmp2p.peer.nested import NestedPeer
 
     restore_gc_frequency()
     if node is not None and node.study_run is not None:
@@ -529,7 +452,11 @@ async def open_peer_and_train_until_stopped(
         trio.socket.set_custom_hostname_resolver(InvalidHostnameResolver())
         refuse_remote_connections()  # A member that announces a real address must not get around that service.
     if open_peer is None:
-        peer_class: Any = NestedPeer if "outer" in open_kwargs else SwarmPeer
+        peer_class: Any = SwarmPeer
+        if "outer" in open_kwargs:
+            from swarmp2p.peer.nested import NestedPeer
+
+            peer_class = NestedPeer
         open_peer = partial(peer_class.open, manifest, on_message=output.print_message)
     async with open_peer(**open_kwargs) as peer, trio.open_nursery() as nursery:
         if node is not None:
@@ -573,8 +500,6 @@ async def _follow_training_rounds(
     keep_model: Path | None,
     node: "MemberNodeServices | FleetNodeServices | None",
 ) -> None:
-    from swarmp2p.reporting.fit_stage import read_file_stage
-
     async with trio.open_nursery() as nursery:
         if keep_best is not None:
             nursery.start_soon(report_best_models, output, peer.watch_best(keep_best))
@@ -585,10 +510,19 @@ async def _follow_training_rounds(
         async for round_ in peer.rounds():
             if peer.context.site.learner.capabilities.manages_rounds:
                 with suppress(SwarmError):  # The model may already have been collected.
-                    output.fit_stage = read_file_stage(peer.context.content.path(bytes(round_.merged.raw_digest)))
+                    _show_fit_stage(output, peer.context.content.path(bytes(round_.merged.raw_digest)))
             output.on_merged(round_)
             if node is not None:
                 node.on_merged(round_, peer.best)
+
+
+def _show_fit_stage(output: PlainTextRunOutput, model: Path) -> None:
+    from swarmp2p.ml.boosting.model import Stage
+    from swarmp2p.reporting.fit_stage import STAGE_NAMES, read_file_stage
+
+    stage = read_file_stage(model)
+    output.fit_stage = None if stage is None else STAGE_NAMES[stage]
+    output.has_trained_model = stage is None or stage > Stage.LINEAR
 
 
 async def report_best_models(output: PlainTextRunOutput, models: AsyncIterator["BestModel"]) -> None:

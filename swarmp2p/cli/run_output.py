@@ -21,11 +21,8 @@ from swarmp2p.common.terminal import escape_control_characters, print_lines
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Phase
-from swarmp2p.ml.boosting.model import Stage
 from swarmp2p.peer import Status
 from swarmp2p.peer.status.status_text import ACTION_DESCRIPTIONS
-from swarmp2p.reporting.fit_stage import STAGE_NAMES
-from swarmp2p.sandbox.untrusted_output import prefix_script_metric_names
 
 if TYPE_CHECKING:
     from swarmp2p.core.training_summary import TrainingSummary
@@ -345,14 +342,14 @@ class PlainTextRunOutput:
     It prints one line per event, with the event's kind followed by names and values.
     """
 
-    runs_script = False
-    """Whether the learner is a project's training script. If so, human-readable output marks the metric names that the
-    script chose.
-    """
+    mark_metric_names: Callable[[Mapping[str, Any], str], dict[str, Any]] | None = None
+    """For a project's training script, a function that marks the metric names that it chose, given the main metric."""
     shows_hashes = True
     """Whether text output has CIDs and this member's address. A project's members work with files and names instead."""
-    fit_stage: Stage | None = None
+    fit_stage: str | None = None
     """The stage of the last merged model, if the swarm fits the default model for tables."""
+    has_trained_model = True
+    """Whether metrics mean anything. A table's model predicts the same for everybody during its first stages."""
 
     def __enter__(self) -> Self:
         return self
@@ -387,14 +384,9 @@ class PlainTextRunOutput:
             extra_fields["training_round"] = round_.total_rounds
         metric = round_.metric
         if self.fit_stage is not None:
-            extra_fields["stage"] = STAGE_NAMES[self.fit_stage]
-            metric = metric if self._has_trained_model or isinstance(self, JsonRunOutput) else None
+            extra_fields["stage"] = self.fit_stage
+            metric = metric if self.has_trained_model or isinstance(self, JsonRunOutput) else None
         self.emit("round", number=round_.number, merged=model, included=included, metric=metric, **extra_fields)
-
-    @property
-    def _has_trained_model(self) -> bool:
-        """Whether metrics mean anything. A table's model predicts the same for everybody during its first stages."""
-        return self.fit_stage is None or self.fit_stage > Stage.LINEAR
 
     def attach(self, peer: "SwarmPeer") -> None:
         """Connect this output to a peer that has just been opened."""
@@ -491,9 +483,7 @@ class LiveTerminalOutput(PlainTextRunOutput):
             doing = activity.describe(status, trio.current_time())
             parts = (
                 format_connectivity_problem(status, self._names),
-                format_round_progress(self._peer.context.summarize())
-                if self.fit_stage is None
-                else STAGE_NAMES[self.fit_stage],
+                format_round_progress(self._peer.context.summarize()) if self.fit_stage is None else self.fit_stage,
                 doing,
                 format_traffic(status),
                 self._last_round_summary,
@@ -532,9 +522,9 @@ class LiveTerminalOutput(PlainTextRunOutput):
 
     def on_merged(self, round_: "Round", **extra_fields: Any) -> None:
         metric_spec = self._terms.metric
-        metrics = {metric_spec.name: round_.metric, **round_.metrics} if self._has_trained_model else {}
-        if self.runs_script:
-            metrics = prefix_script_metric_names(metrics, metric_spec.name)
+        metrics = {metric_spec.name: round_.metric, **round_.metrics} if self.has_trained_model else {}
+        if self.mark_metric_names is not None:
+            metrics = self.mark_metric_names(metrics, metric_spec.name)
         summary = ", ".join(
             f"{replace_unprintable_characters(name)} {value:.4g}"
             for name, value in metrics.items()
@@ -543,7 +533,7 @@ class LiveTerminalOutput(PlainTextRunOutput):
         updates = f"{round_.included} update{'s' * (round_.included != 1)}"
         self._last_round_summary = f"{summary} from {updates}" if summary else ""
         if self.fit_stage is not None:  # Such a model chooses its best round itself.
-            summary = ", ".join(filter(None, [STAGE_NAMES[self.fit_stage], summary]))
+            summary = ", ".join(filter(None, [self.fit_stage, summary]))
         elif self._update_best_metric(round_.metric, max if metric_spec.maximize else min):
             summary = self._style.colorize(ANSI_GREEN, f"{summary}, the best so far")
         number = round_.total_rounds or round_.number  # A nested swarm knows only the outer contract's rounds.

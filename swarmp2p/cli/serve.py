@@ -11,7 +11,7 @@ from swarmp2p.cli.console import echo
 from swarmp2p.cli.gc_tuning import restore_gc_frequency
 from swarmp2p.cli.options import ParserBackedClickType
 from swarmp2p.cli.run import exit_for_restart_on_error
-from swarmp2p.project.diagnostics.event_log import record_command
+from swarmp2p.peer.status.event_log import record_command
 
 
 def _parse_metrics_address(text: str) -> tuple[str, int]:

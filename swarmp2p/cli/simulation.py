@@ -175,7 +175,7 @@ def _prepare_script_simulation(settings: dict[str, Any], unconfined: bool, patie
     """
     folder = ProjectDir.require(Path(), "pass your learner as MODULE:LEARNER")
 
-    from swarmp2p.cli.run import make_script_runner
+    from swarmp2p.cli.run_project import make_script_runner
     from swarmp2p.sandbox.dry_run import (
         load_project_swarm_settings,
         project_draft_for_simulation,

@@ -4,9 +4,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from swarmp2p.common.terminal import SCRIPT_OUTPUT_PREFIX
 from swarmp2p.reporting.site_tables import build_detail_tables
 from swarmp2p.reporting.tables import DisplayTable
-from swarmp2p.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX, prefix_script_metric_names
+from swarmp2p.sandbox.untrusted_output import prefix_script_metric_names
 from swarmp2p.simulation import History
 
 

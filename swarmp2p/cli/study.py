@@ -175,7 +175,8 @@ def propose_command(name: str | None, no_sandbox: bool, purpose: str | None = No
     NAME defaults to the study in the current directory. Proposing a study also approves it for this site. If you propose
     it again before all sites have approved, the new proposal replaces the earlier one.
     """
-    from swarmp2p.programs.study_run import STUDIES_DIR, STUDY_FILE
+    from swarmp2p.common.file_names import STUDIES_DIR
+    from swarmp2p.programs.study_run import STUDY_FILE
     from swarmp2p.studies.commands import propose_study
     from swarmp2p.studies.monitoring.overview import summarize_study
 

@@ -15,10 +15,10 @@ from swarmp2p.cli.options import require_manifest
 from swarmp2p.cli.program_kinds import kind_in
 from swarmp2p.cli.signing import print_result
 from swarmp2p.cli.statistics import EXACT_REPORT_DIR, refuse_exact_option
-from swarmp2p.common.file_names import MANIFEST_FILE, PEER_HOME_DIR
+from swarmp2p.common.file_names import MANIFEST_FILE, PEER_HOME_DIR, STUDIES_DIR
 from swarmp2p.common.files import write_file_readable_by_others
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.programs.study_run import STUDIES_DIR, find_study_site
+from swarmp2p.programs.study_run import find_study_site
 
 if TYPE_CHECKING:
     from swarmp2p.studies.monitoring.site_page import SitePage

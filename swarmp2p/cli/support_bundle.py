@@ -18,7 +18,7 @@ from pathlib import Path
 
 from swarmp2p.cli.console import echo
 from swarmp2p.common.default_outputs import is_foreign_text
-from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE, PEER_HOME_DIR
+from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE, PEER_HOME_DIR, STUDIES_DIR
 from swarmp2p.common.files import write_file_readable_by_others
 from swarmp2p.common.liveness import running_since
 from swarmp2p.common.state_files import read_saved_command_state
@@ -26,13 +26,12 @@ from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.version import VERSION
 from swarmp2p.peer.learner import COMMON_ML_PACKAGE_NAMES
+from swarmp2p.peer.status.event_log import describe_recent_events, format_utc
+from swarmp2p.peer.status.known_messages import classify_error, find_known_phrases
 from swarmp2p.peer.status.status_file import STATUS_FILE
 from swarmp2p.peer.status.status_text import ACTION_DESCRIPTIONS
 from swarmp2p.programs.project_dir import read_dashboard_status_messages
-from swarmp2p.programs.study_run import STUDIES_DIR
 from swarmp2p.project.diagnostics.check_result import CheckResult
-from swarmp2p.project.diagnostics.event_log import describe_recent_events, format_utc
-from swarmp2p.project.diagnostics.known_messages import classify_error, find_known_phrases
 from swarmp2p.studies.monitoring.overview import build_overview
 from swarmp2p.studies.site import Site
 from swarmp2p.studies.state import list_studies

@@ -2,15 +2,25 @@
 
 import os
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
 
 from swarmp2p.cli.console import echo
-from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE, MANIFEST_FILE, PEER_HOME_DIR, STUDIES_DIR
+from swarmp2p.common.file_names import (
+    ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    MANIFEST_FILE,
+    PEER_HOME_DIR,
+    STUDIES_DIR,
+    TRAINING_SCRIPT_DIR,
+)
 from swarmp2p.common.home import KEY_FILE, RECORD_FOLDER, SAVED_MODELS_FOLDER
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.programs.project_dir import DASHBOARD_STATUS_MESSAGES_FILE, ProjectDir
+
+if TYPE_CHECKING:
+    from swarmp2p.programs.project_dir import ProjectDir
+from swarmp2p.common.file_names import DASHBOARD_STATUS_MESSAGES_FILE
 
 _COMMANDS_FOR_ANY_KEY = frozenset(
     "ask balance claim end fund join key prove refund relay stake terms transfer withdraw".split()  # noqa: SIM905
@@ -23,10 +33,19 @@ _HOME_ENTRIES = (KEY_FILE, RECORD_FOLDER, SAVED_MODELS_FOLDER, DASHBOARD_STATUS_
 _PASS_HOME_HINT = "Pass --home with the home directory of a peer."
 
 
+def find_project(directory: Path) -> "ProjectDir | None":
+    """Return the project in a directory, if any. An app or a fleet does not load the code for projects."""
+    if not (directory / TRAINING_SCRIPT_DIR).is_dir():
+        return None
+    from swarmp2p.programs.project_dir import ProjectDir
+
+    return ProjectDir.detect(directory)
+
+
 def is_project(directory: Path) -> bool:
     """Return whether a directory is a project or a site's folder, whose home is `me/`."""
     return (
-        ProjectDir.detect(directory) is not None
+        find_project(directory) is not None
         or (directory / PEER_HOME_DIR / STUDIES_DIR).is_dir()
         or (
             directory / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE

@@ -9,6 +9,8 @@ from contextlib import suppress
 
 from swarmp2p.core.errors import ConfigError
 
+PEER_CONNECTION_ENV_VAR = "SWARMP2P_PEER"
+"""The environment variable that gives a training script its sockets, directories and simulation partition, as JSON."""
 _PACKAGE_PARENT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 

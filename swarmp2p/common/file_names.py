@@ -1,7 +1,9 @@
 """The names of the files and directories in and around a home that several layers look for."""
 
 MANIFEST_FILE, DRAFT_MANIFEST_FILE = "swarm.toml", "draft.toml"
-INITIAL_MODEL_FILE = "first_model.safetensors"
+INITIAL_MODEL_FILE, BEST_MODEL_FILE = "first_model.safetensors", "best_model.safetensors"
+DASHBOARD_STATUS_MESSAGES_FILE = "notices.json"
+"""A file in a home with the notices at the top of the dashboard."""
 PEER_HOME_DIR = "me"
 """The home inside a project directory."""
 BUILTIN_BLOCKCHAIN_DIR = "chain"

@@ -4,6 +4,8 @@ import re
 import traceback
 from typing import TextIO
 
+SCRIPT_OUTPUT_PREFIX = "[script] "
+"""The mark before text that a training script has written."""
 _CONTROL_CHARACTERS = re.compile(
     "[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 )

@@ -14,7 +14,7 @@ from multiformats import CID
 
 from swarmp2p.common.default_outputs import install_output, staging_path
 from swarmp2p.common.experiment_names import current_experiment
-from swarmp2p.common.file_names import DRAFT_MANIFEST_FILE, INITIAL_MODEL_FILE, MANIFEST_FILE
+from swarmp2p.common.file_names import BEST_MODEL_FILE, DRAFT_MANIFEST_FILE, INITIAL_MODEL_FILE, MANIFEST_FILE
 from swarmp2p.common.home import Home, key_of
 from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
@@ -38,7 +38,6 @@ from swarmp2p.peer.hosting.node_settings import NodeSettings, open_or_create_hom
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.status.status_text import list_first_names
-from swarmp2p.programs.project_dir import BEST_MODEL_FILE, ProjectDir
 
 _log = logging.getLogger(__name__)
 
@@ -85,11 +84,6 @@ def plan_fleet(
         HomeLocked: If the founder's node is already running.
         ConfigError: If the draft or an option is invalid, or the folder belongs to another kind of swarm.
     """
-    if ProjectDir.detect(folder) is not None:
-        raise ConfigError(
-            "This is a project folder with a training script, but the devices of a fleet run their own learner.",
-            "Invite partners with `swarmp2p open`, or run `swarmp2p fleet` in another directory.",
-        )
     repair_home(home, folder / MANIFEST_FILE)
     with open_or_create_home(home) as opened:
         if is_switch_unfinished(home, folder / MANIFEST_FILE) and is_usual_manifest(home, folder / MANIFEST_FILE):

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.file_names import (
+    DASHBOARD_STATUS_MESSAGES_FILE,
     DATA_DICTIONARY_FILE,
     DRAFT_MANIFEST_FILE,
     MANIFEST_FILE,
@@ -35,7 +36,7 @@ It is outside `results/`, where a training script could replace them with links.
 COMPLIANCE_REVIEW_FILE = "REVIEW.md"
 COMPLIANCE_REVIEW_ARCHIVE_DIR = "reviews"
 """The directory that keeps every version of every review, each in a subdirectory named after its code."""
-BEST_MODEL_FILE, BASELINE_MODEL_FILE = "best_model.safetensors", "alone_model.safetensors"
+BASELINE_MODEL_FILE = "alone_model.safetensors"
 STATEFUL_BEST_MODEL_FILE = "best_with_state.safetensors"
 """The best model in the home of a study's run, with the state tensors that `best_model.safetensors` omits."""
 
@@ -135,8 +136,8 @@ def _manifest_uses_training_script(path: Path) -> bool:
         return not founded  # The code that reads the draft will report what is wrong with it.
 
 
-BASELINE_METRICS_FILE, DASHBOARD_STATUS_MESSAGES_FILE = "alone.json", "notices.json"
-"""Files in a home: the metrics of training on local data only, and the notices at the top of the dashboard."""
+BASELINE_METRICS_FILE = "alone.json"
+"""A file in a home with the metrics of training on local data only."""
 DASHBOARD_MESSAGE_REFRESH_INTERVAL = 5.0
 """The seconds after which notices are rewritten. Notices that are three times as old belong to a command that has ended."""
 

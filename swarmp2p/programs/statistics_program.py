@@ -3,8 +3,7 @@
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
-from swarmp2p.programs.project_dir import BEST_MODEL_FILE
+from swarmp2p.common.file_names import BEST_MODEL_FILE, DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 
 ANALYSIS_FILE = "analysis.toml"
 SITE_WARNINGS_FILE = "site_warnings.txt"

@@ -15,7 +15,7 @@ import trio
 from multiformats import CID
 
 from swarmp2p.common.default_outputs import ForeignFileAction, install_output, staging_path
-from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE
+from swarmp2p.common.file_names import BEST_MODEL_FILE, INITIAL_MODEL_FILE, MANIFEST_FILE
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, Home
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.state_files import read_saved_command_state
@@ -36,7 +36,6 @@ from swarmp2p.peer.options import round_to_two_significant_digits as round_to_tw
 from swarmp2p.programs.project_dir import (
     BASELINE_METRICS_FILE,
     BASELINE_MODEL_FILE,
-    BEST_MODEL_FILE,
     DashboardStatusMessageWriter,
     StatusMessageWithHints,
     command_terminated_message,

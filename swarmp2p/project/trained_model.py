@@ -13,7 +13,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, PEER_HOME_DIR, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
+from swarmp2p.common.file_names import (
+    BEST_MODEL_FILE,
+    DATA_DICTIONARY_FILE,
+    PEER_HOME_DIR,
+    TRAINING_SCRIPT_DIR,
+    TRAINING_SCRIPT_FILE,
+)
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch
@@ -26,7 +32,7 @@ from swarmp2p.peer.files.personal_weights import PersonalWeightsFile
 from swarmp2p.peer.files.saved_models import differs_from_best
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.programs.earlier_fits import describe_earlier_fit
-from swarmp2p.programs.project_dir import BASELINE_MODEL_FILE, BEST_MODEL_FILE, DATA_DIR, ProjectDir
+from swarmp2p.programs.project_dir import BASELINE_MODEL_FILE, DATA_DIR, ProjectDir
 from swarmp2p.programs.statistics_program import find_final_model
 from swarmp2p.project.default_script import is_default_script
 from swarmp2p.project.program_versions import TrainingScriptStore

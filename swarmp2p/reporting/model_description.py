@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
+from swarmp2p.common.file_names import BEST_MODEL_FILE, DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.home import CONTENT_STORE_FOLDER
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, compute_data_dictionary_bundle_cid
@@ -22,7 +22,7 @@ from swarmp2p.ml.merge.buffers import parse_json_string_list
 from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.weights_description import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, parse_data_dictionary_text
-from swarmp2p.programs.project_dir import BEST_MODEL_FILE, STATEFUL_BEST_MODEL_FILE, TRAINING_SCRIPT_VERSIONS_DIR
+from swarmp2p.programs.project_dir import STATEFUL_BEST_MODEL_FILE, TRAINING_SCRIPT_VERSIONS_DIR
 from swarmp2p.programs.table_program import uses_default_model
 from swarmp2p.reporting.fitted_model import FittedModel
 from swarmp2p.reporting.model_kind import UNKNOWN_MODEL_KIND, describe_model_kind

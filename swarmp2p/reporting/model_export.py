@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from swarmp2p.common.experiment_names import EXPERIMENTS_FOLDER
-from swarmp2p.common.file_names import BUILTIN_BLOCKCHAIN_DIR, MANIFEST_FILE, STUDY_RUN_FILE
+from swarmp2p.common.file_names import BEST_MODEL_FILE, BUILTIN_BLOCKCHAIN_DIR, MANIFEST_FILE, STUDY_RUN_FILE
 from swarmp2p.common.files import fsync_directory, fsync_file, translate_disk_full_errors
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, SAVED_MODELS_FOLDER
 from swarmp2p.control.audit.record import Record, load_own_record, record_path
@@ -45,7 +45,7 @@ from swarmp2p.peer.files.saved_models import (
 )
 from swarmp2p.peer.hosting.home_description import find_manifest
 from swarmp2p.peer.status.status_file import read_status
-from swarmp2p.programs.project_dir import BEST_MODEL_FILE, STATEFUL_BEST_MODEL_FILE
+from swarmp2p.programs.project_dir import STATEFUL_BEST_MODEL_FILE
 from swarmp2p.reporting.record_follower import RecordFollower
 
 _log = logging.getLogger(__name__)

@@ -13,8 +13,6 @@ from typing import Any, TypeAlias
 
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 
-PEER_CONNECTION_ENV_VAR = "SWARMP2P_PEER"
-"""The environment variable that gives a script its sockets, its two directories and its simulation partition, as JSON."""
 SWARM_SETTINGS_FILE, MERGED_MODEL_FILE, EXPORTED_MODEL_FILE, PREDICTION_INPUT_FILE = (
     "terms.toml",
     "taken.safetensors",

@@ -4,13 +4,14 @@ The node reads the new table itself and passes on the values, so the script need
 """
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.adapters.script_host import PredictFunction
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.cases import PROBABILITY_SUM_TOLERANCE
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_weights, write_weights
@@ -23,9 +24,6 @@ from swarmp2p.sandbox.messages import Predictions
 
 if TYPE_CHECKING:
     from pandas import DataFrame
-
-PredictFunction: TypeAlias = Callable[[Any], Any]
-"""A function from a `DataFrame` of unlabeled rows to one value per row, or one column of probabilities per class."""
 
 PREDICTION_COLUMN, PROBABILITY_COLUMN_PREFIX = "prediction", "probability_"
 """The name of the first output column, and the prefix of the others."""

@@ -16,8 +16,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
+from swarmp2p.common.child_environment import PEER_CONNECTION_ENV_VAR
 from swarmp2p.common.file_names import PEER_HOME_DIR, TRAINING_SCRIPT_DIR
-from swarmp2p.common.terminal import print_lines
+from swarmp2p.common.terminal import SCRIPT_OUTPUT_PREFIX, print_lines
 from swarmp2p.ml.tabular.site_schema import APPTAINER
 from swarmp2p.programs.earlier_fits import count_earlier_fits
 from swarmp2p.programs.project_dir import DATA_DIR, RESULTS_DIR, ProjectDir
@@ -30,11 +31,11 @@ from swarmp2p.sandbox.host_channel import (
     TrainingScriptIpcChannel,
     exchange_directories,
 )
-from swarmp2p.sandbox.ipc import PEER_CONNECTION_ENV_VAR, ChannelClosedError
+from swarmp2p.sandbox.ipc import ChannelClosedError
 from swarmp2p.sandbox.output_directory import SyncedResultsDirectoryCopy, recover_script_output_after_crash
 from swarmp2p.sandbox.site_settings import read_local_sandbox_settings
 from swarmp2p.sandbox.supervisor import LimitViolation, Sandbox
-from swarmp2p.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX, prefixed_script_output_lines, sanitize_line
+from swarmp2p.sandbox.untrusted_output import prefixed_script_output_lines, sanitize_line
 
 SANDBOX_RESULTS_COPIES_DIR = "output"
 """The directory in a home that holds the private copies of results/."""

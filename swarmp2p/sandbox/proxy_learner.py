@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from swarmp2p.common.files import fsync_file, link_or_copy, replace_nonatomic
+from swarmp2p.common.terminal import SCRIPT_OUTPUT_PREFIX
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import LearnerFailed, SchemaMismatch, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
@@ -51,7 +52,6 @@ from swarmp2p.sandbox.message_codec import decode_message, encode_message
 from swarmp2p.sandbox.messages import SwarmProgress
 from swarmp2p.sandbox.per_case_results import decode_per_case_results, has_per_case_results
 from swarmp2p.sandbox.untrusted_output import (
-    SCRIPT_OUTPUT_PREFIX,
     append_script_error_report,
     mark_model_error_text_as_untrusted,
     sanitize_line,

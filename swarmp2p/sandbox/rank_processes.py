@@ -20,19 +20,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from swarmp2p.adapters.script_host import OtherRankFailed
+from swarmp2p.common.child_environment import PEER_CONNECTION_ENV_VAR
 from swarmp2p.common.platform_support import usable_cpu_count
-from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.sandbox.host_channel import MAX_SCRIPT_ERROR_LENGTH, ScriptFailure
-from swarmp2p.sandbox.ipc import PEER_CONNECTION_ENV_VAR
 
 ROOT_CAUSE_TIMEOUT = 3.0
 """Seconds to wait for another rank's failure after a rank has only reported a lost connection."""
 _LOST_CONNECTION_PATTERN = re.compile(r"Connection (closed|reset) by peer|Broken pipe|remote process exited")
 """The words with which Gloo, NCCL and PyTorch's store report that another rank is gone."""
-
-
-class OtherRankFailed(LearnerFailed):
-    """The error raised on one rank of a distributed training job because another rank has failed or exited."""
 
 
 def torchrun_variables(rank: int, ranks: int, port: int) -> dict[str, str]:

@@ -23,6 +23,7 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import NoReturn
 
+from swarmp2p.adapters.script_host import OtherRankFailed
 from swarmp2p.common.file_names import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.tracebacks import strip_library_frames
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
@@ -30,12 +31,7 @@ from swarmp2p.programs.project_dir import DATA_DIR, RESULTS_DIR
 from swarmp2p.sandbox.host_channel import ScriptFailure
 from swarmp2p.sandbox.messages import Done, ReportFailure
 from swarmp2p.sandbox.pretrained_errors import explain_unlisted_model, refuse_unlisted_models
-from swarmp2p.sandbox.rank_processes import (
-    OtherRankFailed,
-    report_failure_to_supervisor,
-    restart_as_only_rank_if_needed,
-    run_ranks,
-)
+from swarmp2p.sandbox.rank_processes import report_failure_to_supervisor, restart_as_only_rank_if_needed, run_ranks
 from swarmp2p.sandbox.script_api import TrainingScriptContext, get_script_context
 from swarmp2p.sandbox.signed_script_names import provide_signed_script_names
 

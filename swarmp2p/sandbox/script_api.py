@@ -9,21 +9,25 @@ import math
 import os
 import shutil
 import socket
-import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, Self, cast
 
 from multiformats import CID
 
+from swarmp2p.adapters.script_host import PredictFunction, find_main_script_folder, missing_manifest_error
+from swarmp2p.adapters.site_minimum import SiteMinimum
+from swarmp2p.common.child_environment import PEER_CONNECTION_ENV_VAR
 from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
+from swarmp2p.control.terms.manifest_file import parse_manifest
+from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch, SwarmError
 from swarmp2p.ml.disclosure.questions import DecisionNeededError
 from swarmp2p.ml.merge.tensors import (
@@ -62,7 +66,6 @@ from swarmp2p.sandbox.ipc import (
     EXPORTED_MODEL_FILE,
     EXPORTED_PERSONAL_WEIGHTS_FILE,
     MERGED_MODEL_FILE,
-    PEER_CONNECTION_ENV_VAR,
     PERSONAL_WEIGHTS_FILE,
     PREDICTION_INPUT_FILE,
     SCRIPT_OUTPUT_TENSORS_FILE,
@@ -72,7 +75,8 @@ from swarmp2p.sandbox.ipc import (
 )
 from swarmp2p.sandbox.message_codec import decode_message, decode_node_request, encode_message
 from swarmp2p.sandbox.messages import SwarmProgress
-from swarmp2p.sandbox.prediction import PredictFunction, handle_prediction_request
+from swarmp2p.sandbox.prediction import handle_prediction_request
+from swarmp2p.sandbox.site_minimum import read_site_minimum
 from swarmp2p.sandbox.training_state import TRAINING_STATE_DIR, TrainingStateKeeper, require_restorable
 from swarmp2p.sandbox.weights_transfer import send_weights
 
@@ -106,7 +110,7 @@ class ScriptToPeerConnection:
 
 class TrainingScriptContext:
     """The state of a training script's process: its project directory, the swarm's configuration and its connection to
-    the local peer.
+    the local peer. It implements `ScriptHost`.
 
     Args:
         folder: The project directory.
@@ -141,6 +145,31 @@ class TrainingScriptContext:
                 "torch.distributed.init_process_group() and then create a PyTorch callback on every rank. See "
                 "docs/guides/training/multi-gpu.md.",
             )
+
+    def make_peer(
+        self, learner: Learner, weight: int | Callable[[], int], predict: PredictFunction | None
+    ) -> "ScriptSidePeerProxy":
+        """Return the object through which the peer outside the sandbox calls `learner`."""
+        return ScriptSidePeerProxy(learner, weight, predict)
+
+    def read_site_minimum(self) -> SiteMinimum:
+        """Return the site's minimum count and its consent, which only its `own.toml` can give."""
+        own = read_site_minimum(self.folder, TrainingScriptBundle.read(self.folder / TRAINING_SCRIPT_DIR), self.terms)
+        settings = self.peer_settings
+        return replace(own, is_simulated=bool(settings.get("part")), is_predicting="new_rows" in settings)
+
+    def lasting_output_path(self, path: Path) -> Path:
+        """Return the path to which a model is saved, which for a file in the working directory is in `results/`.
+
+        If swarmp2p has started the script, that directory is read-only, or without a sandbox, temporary.
+        """
+        if not self.peer_settings or path.absolute().parent != self.folder.path or path.is_dir():
+            return path
+        lasting = self.folder / RESULTS_DIR / path.name
+        with suppress(OSError):  # Without a sandbox, the script may read the file back under its own name.
+            path.unlink(missing_ok=True)
+            path.symlink_to(lasting)
+        return lasting
 
     @cached_property
     def terms(self) -> Manifest:
@@ -196,55 +225,20 @@ def _open_inherited_sockets(descriptors: Sequence[int]) -> list[socket.socket]:
 def get_script_context() -> TrainingScriptContext | None:
     """Return the context of this process's training script, or `None` if it is not running a project's script."""
     settings = json.loads(os.environ.get(PEER_CONNECTION_ENV_VAR, "{}"))
-    script = Path(getattr(sys.modules["__main__"], "__file__", None) or "none").resolve()
-    folder = (
-        ProjectDir(Path.cwd())
-        if settings
-        else ProjectDir.detect(script.parents[1])
-        if script.parent.name == TRAINING_SCRIPT_DIR
-        else None
-    )
-    if folder is None:
+    if settings:
+        folder = ProjectDir(Path.cwd())
+    elif (path := find_main_script_folder()) is not None and (detected := ProjectDir.detect(path)) is not None:
+        folder = detected
+    else:
         return None
     ledger.privacy_ledger_class = PrivacyLedgerProxy
     return TrainingScriptContext(folder, settings)
 
 
-def lasting_output_path(path: str | Path) -> Path:
-    """Return the path to which a model is saved, which for a file in a script's working directory is in `results/`.
-
-    If swarmp2p has started the script, that directory is read-only, or without a sandbox, temporary.
-    """
-    path = Path(path)
-    context = get_script_context()
-    if context is None or not context.peer_settings or path.absolute().parent != context.folder.path or path.is_dir():
-        return path
-    lasting = context.folder / RESULTS_DIR / path.name
-    with suppress(OSError):  # Without a sandbox, the script may read the file back under its own name.
-        path.unlink(missing_ok=True)
-        path.symlink_to(lasting)
-    return lasting
-
-
 def _require_script_context() -> TrainingScriptContext:
-    context = get_script_context()
-    if context is None:
-        raise ConfigError(
-            "No swarm manifest (swarm.toml) was passed, and this script is not the training script of a swarmp2p project.",
-            'Pass the manifest, as in SwarmCallback("swarm.toml", …), or save the script as program/train.py in '
-            "a project created with `swarmp2p new`. A callback can also take `ticket` or `create`.",
-        )
+    if (context := get_script_context()) is None:
+        raise missing_manifest_error()
     return context
-
-
-def load_swarm_manifest_for_script(manifest: str | Path | None) -> Manifest:
-    """Load a swarm's configuration from the file `manifest`. With `None`, return that of the swarm for which this
-    training script runs.
-
-    Raises:
-        ConfigError: If the manifest is invalid, or is `None` outside a project's training script.
-    """
-    return _require_script_context().terms if manifest is None else load_manifest(Path(manifest).expanduser())
 
 
 class PrivacyLedgerProxy(ledger.Ledger):
@@ -501,7 +495,8 @@ class ScriptSidePeerProxy:
     def export(self, path: str | Path, which: str | None = None) -> Path:
         """Write a merged model as `SwarmPeer.export` does, and return the file's path."""
         kind = parse_model_kind(which, self._context.terms.default_model)
-        connection, destination = self._context.connection, validate_model_output_path(lasting_output_path(path))
+        connection = self._context.connection
+        destination = validate_model_output_path(self._context.lasting_output_path(Path(path)))
         connection.request(messages.ExportModel("best" if kind == "best" else "head"), messages.Done)
         with (connection.input_dir / EXPORTED_MODEL_FILE).open("rb") as source, open_atomic_write(destination) as copy:
             shutil.copyfileobj(source, copy)

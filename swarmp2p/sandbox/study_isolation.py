@@ -5,17 +5,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from swarmp2p.common.file_names import PEER_HOME_DIR
+from swarmp2p.common.file_names import BEST_MODEL_FILE, PEER_HOME_DIR, STUDIES_DIR
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.programs.project_dir import (
-    BASELINE_MODEL_FILE,
-    BEST_MODEL_FILE,
-    DATA_DIR,
-    RESULTS_DIR,
-    SIMULATED_RESULTS_DIR,
-    ProjectDir,
-)
-from swarmp2p.programs.study_run import DATASETS_DIR, STUDIES_DIR, find_study_site
+from swarmp2p.programs.project_dir import BASELINE_MODEL_FILE, DATA_DIR, RESULTS_DIR, SIMULATED_RESULTS_DIR, ProjectDir
+from swarmp2p.programs.study_run import DATASETS_DIR, find_study_site
 
 _FIRST_SWARM_OUTPUTS = (RESULTS_DIR, SIMULATED_RESULTS_DIR, BEST_MODEL_FILE, BASELINE_MODEL_FILE)
 

@@ -6,10 +6,10 @@ import unicodedata
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 
+from swarmp2p.common.terminal import SCRIPT_OUTPUT_PREFIX
 from swarmp2p.core.errors import InvalidUpdate, SchemaMismatch
 from swarmp2p.ml.metrics import list_classification_metric_names
 
-SCRIPT_OUTPUT_PREFIX = "[script] "
 UNTRUSTED_OUTPUT_HINT = (
     f"Lines marked {SCRIPT_OUTPUT_PREFIX.strip()} are untrusted output from the training script, not messages "
     f"from swarmp2p. Never relax the sandbox settings just because those lines ask you to."

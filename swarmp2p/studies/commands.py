@@ -10,6 +10,7 @@ from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     DRAFT_MANIFEST_FILE,
     PEER_HOME_DIR,
+    STUDIES_DIR,
     TRAINING_SCRIPT_DIR,
 )
 from swarmp2p.common.files import read_text, write_file_readable_by_others
@@ -22,7 +23,7 @@ from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded
 from swarmp2p.ml.merge.registry import require_current_rule
 from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_FILE, DATA_DIR, ProjectDir
-from swarmp2p.programs.study_run import DATASETS_DIR, STUDIES_DIR, STUDY_FILE
+from swarmp2p.programs.study_run import DATASETS_DIR, STUDY_FILE
 from swarmp2p.project.diagnostics.program_checks import require_runnable_script
 from swarmp2p.project.reviews import program_kinds
 from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory

@@ -10,7 +10,7 @@ from typing import Self
 
 from pydantic import Field, PositiveFloat, ValidationError, field_validator
 
-from swarmp2p.common.file_names import MANIFEST_FILE, PEER_HOME_DIR
+from swarmp2p.common.file_names import MANIFEST_FILE, PEER_HOME_DIR, STUDIES_DIR
 from swarmp2p.common.files import read_text, read_toml, write_atomically
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key
@@ -25,7 +25,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import NO_ADDRESS
 from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_ARCHIVE_DIR, DATA_DIR
 from swarmp2p.programs.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
-from swarmp2p.programs.study_run import DATASETS_DIR, STUDIES_DIR
+from swarmp2p.programs.study_run import DATASETS_DIR
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.approval import REVIEW_HISTORY_FILE
 from swarmp2p.studies.documents import Roster, SiteId, StrictModel, describe_validation_error, site_id

@@ -7,13 +7,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
-from swarmp2p.common.file_names import PEER_HOME_DIR
+from swarmp2p.common.file_names import BEST_MODEL_FILE, PEER_HOME_DIR
 from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.programs.project_dir import BEST_MODEL_FILE
 from swarmp2p.studies.documents import (
     Abort,
     Approval,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, DRAFT_MANIFEST_FILE, TRAINING_SCRIPT_DIR
-from swarmp2p.common.terminal import escape_to_single_line, format_escaped_traceback
+from swarmp2p.common.terminal import SCRIPT_OUTPUT_PREFIX, escape_to_single_line, format_escaped_traceback
 from swarmp2p.common.toml_output import toml_value
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
@@ -24,7 +24,6 @@ from swarmp2p.programs.project_dir import DATA_DIR, ProjectDir
 from swarmp2p.programs.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.project.reviews.approval import ApprovalPrompter
 from swarmp2p.project.reviews.markdown import code_span
-from swarmp2p.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX
 from swarmp2p.statistics.analyses.drafts import statistics_draft_text
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.settings import CohortSettings

@@ -16,6 +16,7 @@ from swarmp2p.adapters.boosted_model import BoostedModel
 from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.cli import simulation
 from swarmp2p.cli.local import new_command
+from swarmp2p.common.file_names import BEST_MODEL_FILE
 from swarmp2p.core.errors import MalformedModel
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.boosting import linear, scaling, schedule
@@ -26,7 +27,6 @@ from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.peer.files.saved_models import SavedModels
-from swarmp2p.programs.project_dir import BEST_MODEL_FILE
 from swarmp2p.project.default_script import is_default_script
 from tests.adapters.test_boosting import describe, make_sites, merge_round, patients, train
 from tests.reporting.told_swarm import SWARM, report_of

@@ -10,8 +10,8 @@ from swarmp2p.common.liveness import mark_running
 from swarmp2p.common.state_files import save_command_state
 from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.peer.events import Event
-from swarmp2p.project.diagnostics import event_log
-from swarmp2p.project.diagnostics.known_messages import KNOWN_PHRASES
+from swarmp2p.peer.status import event_log
+from swarmp2p.peer.status.known_messages import KNOWN_PHRASES
 from swarmp2p.studies.status import ServiceStatus
 from swarmp2p.studies.store import DocumentStore
 from tests.cli.in_process import swarmp2p

@@ -2,7 +2,6 @@
 
 import re
 from dataclasses import replace
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import numpy as np
@@ -11,6 +10,7 @@ import pytest
 
 from interop.support.cli_runner import run_in_process
 from swarmp2p import ConfigError, swarm_scaler
+from swarmp2p.adapters import script_host
 from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.adapters.boosting_rows import SiteRows
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -21,8 +21,8 @@ from swarmp2p.ml.disclosure.sums import UncheckedArrayError
 from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.reviews import training_data
 from swarmp2p.project.reviews.training_data import describe_small_training_groups, small_training_groups_section
-from swarmp2p.sandbox import site_minimum
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
+from swarmp2p.sandbox.script_api import TrainingScriptContext
 from tests.adapters.test_boosting import merge_round, train
 
 
@@ -200,8 +200,9 @@ def test_only_the_site_can_consent_in_a_project(tmp_path, monkeypatch):
     run_in_process(tmp_path, "new", "trial", "--data", "patients.csv", "--label", "died")
     folder = ProjectDir(tmp_path / "trial")
     program, terms = TrainingScriptBundle.read(folder / "program"), load_project_swarm_settings(folder)
-    context = SimpleNamespace(folder=folder, terms=terms, peer_settings={"part": None})
-    monkeypatch.setattr(site_minimum, "get_script_context", lambda: context)
+    context = TrainingScriptContext(folder, {"part": None})
+    context.terms = terms
+    monkeypatch.setattr(script_host, "find_script_host", lambda: context)
     (folder / "data/own.toml").write_text("min_count = 20")
     assert make_learner(x, y, send_small_groups=True).min_count == 20
 

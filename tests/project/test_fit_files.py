@@ -14,6 +14,7 @@ from interop.compatibility.test_released_tables import unpack
 from interop.released.make_table_project import MASKED_ARCHIVES
 from swarmp2p import ConfigError, load_model
 from swarmp2p.cli import run
+from swarmp2p.cli.run_project import make_script_runner
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import PeerUnreachable
@@ -225,9 +226,7 @@ def test_every_way_to_change_the_analyses_leads_to_a_study(tmp_path, monkeypatch
     with (site / "program/analysis.toml").open("a") as file:
         file.write("# Edited.\n")
     monkeypatch.setattr(program_vote, "require_runnable_script", refuse)
-    vote = program_vote.ScriptChangeVoteCommand(
-        run.make_script_runner(site, site / "me", False, 1), terms, Mock(), Mock()
-    )
+    vote = program_vote.ScriptChangeVoteCommand(make_script_runner(site, site / "me", False, 1), terms, Mock(), Mock())
     for attempt in (
         lambda: begin_next_fit_as_founder(site, site / "me", [], has_stopped=True),
         lambda: TrainingScriptStore(site / "me").load_active(site, terms),

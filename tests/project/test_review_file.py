@@ -19,8 +19,8 @@ from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.peer.options import resolve_evaluation_disclosure
+from swarmp2p.peer.status.event_log import describe_recent_events
 from swarmp2p.programs.project_dir import ProjectDir
-from swarmp2p.project.diagnostics.event_log import describe_recent_events
 from swarmp2p.project.founding import accept
 from swarmp2p.project.founding.open import _issue_invitation_tickets
 from swarmp2p.project.founding.partner_ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.file_names import INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
+from swarmp2p.common.terminal import SCRIPT_OUTPUT_PREFIX
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT
@@ -29,7 +30,6 @@ from swarmp2p.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one
 from swarmp2p.sandbox.pretrained_download import fetch_models
 from swarmp2p.sandbox.pretrained_models import read_model_list
 from swarmp2p.sandbox.site_settings import read_local_sandbox_settings
-from swarmp2p.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX
 
 NO_SANDBOX_MESSAGE = "disabled: the training script can read your private key and files and access the network"
 

@@ -17,6 +17,7 @@ import trio
 from swarmp2p.common.default_outputs import WRITTEN_FILES_RECORD
 from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    BEST_MODEL_FILE,
     BUILTIN_BLOCKCHAIN_DIR,
     INITIAL_MODEL_FILE,
     MANIFEST_FILE,
@@ -48,7 +49,6 @@ from swarmp2p.programs.earlier_fits import EARLIER_FITS_FILE, FITS_DIR, count_ea
 from swarmp2p.programs.program_kinds import kind_of
 from swarmp2p.programs.project_dir import (
     BASELINE_MODEL_FILE,
-    BEST_MODEL_FILE,
     COMPLIANCE_REVIEW_FILE,
     TRAINING_SCRIPT_VERSIONS_DIR,
     ProjectDir,

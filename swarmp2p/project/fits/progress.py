@@ -6,14 +6,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE, INITIAL_MODEL_FILE
+from swarmp2p.common.file_names import ACCEPTED_MEMBERSHIP_OFFER_FILE, BEST_MODEL_FILE, INITIAL_MODEL_FILE
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.ml.boosting.model import Stage
-from swarmp2p.programs.project_dir import BEST_MODEL_FILE, ProjectDir, StatusMessageWithHints
+from swarmp2p.programs.project_dir import ProjectDir, StatusMessageWithHints
 from swarmp2p.programs.study_run import StudyRunSettings, has_studies
 from swarmp2p.project.fits.decisions import Decisions
 from swarmp2p.project.fits.earlier_recipe import describe_earlier_recipe

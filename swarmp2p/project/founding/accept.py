@@ -51,6 +51,8 @@ from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.node_settings import DEFAULT_TEST_RESULT_SHARING_LEVEL, INVITATION_FILE, NodeSettings
 from swarmp2p.peer.hosting.offered_terms import CONTACT_INVITER_HINT
 from swarmp2p.peer.hosting.ticket_messages import FILE_DOWNLOAD_ROUTE, MembershipOffer
+from swarmp2p.peer.status.event_log import record_command, record_event
+from swarmp2p.peer.status.known_messages import find_known_phrases
 from swarmp2p.programs.project_dir import (
     COMPLIANCE_REVIEW_FILE,
     DATA_DIR,
@@ -60,8 +62,6 @@ from swarmp2p.programs.project_dir import (
     command_terminated_message,
     format_status_message_with_hints,
 )
-from swarmp2p.project.diagnostics.event_log import record_command, record_event
-from swarmp2p.project.diagnostics.known_messages import find_known_phrases
 from swarmp2p.project.diagnostics.program_checks import can_check_before_approval, require_runnable_script
 from swarmp2p.project.fits.next_fit import describe_changed_terms
 from swarmp2p.project.founding.partner_ticket_server import SWARM_PURPOSE_FILE_STEM, find_swarm_purpose_file

@@ -6,6 +6,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from swarmp2p.adapters.site_minimum import SiteMinimum
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, PEER_HOME_DIR
 from swarmp2p.control.terms.manifest import Manifest
@@ -28,7 +29,7 @@ from swarmp2p.programs.table_program import uses_default_model
 from swarmp2p.project.reviews.approval import SMALL_GROUPS_HEADING
 from swarmp2p.project.reviews.markdown import code_span, join_paragraphs
 from swarmp2p.sandbox.script_data import find_project_table
-from swarmp2p.sandbox.site_minimum import SiteMinimum, read_site_minimum
+from swarmp2p.sandbox.site_minimum import read_site_minimum
 
 ANSWER_DESCRIPTIONS = {
     "consents": "will train, and has consented to what its sums may reveal.",

@@ -6,6 +6,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from swarmp2p.common.file_names import (
+    BEST_MODEL_FILE,
     BUILTIN_BLOCKCHAIN_DIR,
     DRAFT_MANIFEST_FILE,
     INITIAL_MODEL_FILE,
@@ -34,7 +35,7 @@ from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import copy_with_aliases, is_loadable_as_stored
 from swarmp2p.peer.files.saved_models import SavedModels, exported_schema
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.programs.project_dir import BEST_MODEL_FILE, DATA_DIR, STATEFUL_BEST_MODEL_FILE, ProjectDir
+from swarmp2p.programs.project_dir import DATA_DIR, STATEFUL_BEST_MODEL_FILE, ProjectDir
 from swarmp2p.programs.statistics_program import TOTALS_FILE, find_final_model, holds_statistics
 from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, render_manifest_toml_for_script

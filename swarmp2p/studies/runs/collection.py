@@ -6,6 +6,7 @@ from functools import partial
 
 import trio
 
+from swarmp2p.common.file_names import BEST_MODEL_FILE
 from swarmp2p.control.audit.record import Record, load_record
 from swarmp2p.control.terms.signed_json import canonical_json
 from swarmp2p.core.errors import ContentUnavailable, QuotaExceeded, SwarmError
@@ -19,7 +20,6 @@ from swarmp2p.peer.evaluation.signed_results import (
     select_reportable_metrics,
 )
 from swarmp2p.peer.learner import extract_case_scores, extract_shared_details, extract_test_predictions, parse_metrics
-from swarmp2p.programs.project_dir import BEST_MODEL_FILE
 from swarmp2p.project.statistics_site import read_site_warnings
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import MAX_DOCUMENT_BYTES, Closure, Completion, Evaluation, SiteId

@@ -11,8 +11,8 @@ import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
+from swarmp2p.common.terminal import SCRIPT_OUTPUT_PREFIX
 from swarmp2p.core import errors
-from swarmp2p.sandbox.untrusted_output import SCRIPT_OUTPUT_PREFIX
 
 KNOWN_PHRASES = (
     # Connections

@@ -13,7 +13,7 @@ from swarmp2p.common.files import write_atomically
 from swarmp2p.common.locks import locked
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError, QuotaExceeded
-from swarmp2p.project.diagnostics.known_messages import classify_error, find_known_phrases, is_allowed
+from swarmp2p.peer.status.known_messages import classify_error, find_known_phrases, is_allowed
 
 if TYPE_CHECKING:
     from swarmp2p.peer.events import Event
