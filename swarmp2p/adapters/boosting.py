@@ -36,10 +36,10 @@ from swarmp2p.ml.boosting.model import (
     read_stage,
 )
 from swarmp2p.ml.boosting.omissions import Fact, read_declared_range
-from swarmp2p.ml.boosting.roll_call import ROLL_TENSOR, RollCall
+from swarmp2p.ml.boosting.roll_call import RollCall
 from swarmp2p.ml.boosting.schedule import MAX_ROUNDS, PROBE, Schedule
 from swarmp2p.ml.boosting.trees import TreeFormat
-from swarmp2p.ml.disclosure.exposure import Exposure
+from swarmp2p.ml.disclosure.exposure import ROLL_TENSOR, Exposure
 from swarmp2p.ml.disclosure.training_rows import TrainingTable
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.weights_description import TABLE_METADATA_KEY, WeightsWithMetadata, get_metadata

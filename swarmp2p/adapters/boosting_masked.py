@@ -14,10 +14,10 @@ from swarmp2p.ml.boosting.linear import Tensors
 from swarmp2p.ml.boosting.masked_schedule import Check, read_check
 from swarmp2p.ml.boosting.model import TARGET_PREFIX, Stage, read_count, read_scaling, read_stage, read_verdicts
 from swarmp2p.ml.boosting.omissions import Fact, Omissions
-from swarmp2p.ml.boosting.roll_call import ROLL_TENSOR, RollCall, Status, write_entry
+from swarmp2p.ml.boosting.roll_call import RollCall, Status, write_entry
 from swarmp2p.ml.boosting.schedule import Schedule
 from swarmp2p.ml.disclosure import group_counts, risks
-from swarmp2p.ml.disclosure.exposure import Exposure
+from swarmp2p.ml.disclosure.exposure import ROLL_TENSOR, Exposure
 from swarmp2p.ml.disclosure.group_counts import FIRST_CLASS, MISSING, OUTCOME, PRESENT, GroupCounts, Verdict
 from swarmp2p.ml.disclosure.questions import Choice, Question
 from swarmp2p.ml.disclosure.training_rows import CheckedRows

@@ -24,7 +24,7 @@ from swarmp2p.core.types import Digest
 from swarmp2p.peer.runtime.caller_state import CallerState, list_raised_numpy_errors, numpy_error_mode
 from swarmp2p.peer.runtime.lasting_threads import LastingThread
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
-from swarmp2p.peer.training.learner_capabilities import StreamingLearner as StreamingLearner
+from swarmp2p.peer.training.learner_capabilities import SubprocessLearner as SubprocessLearner
 from swarmp2p.peer.training.training_state import TrainingState
 
 if TYPE_CHECKING:

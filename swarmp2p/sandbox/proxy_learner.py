@@ -28,7 +28,12 @@ from swarmp2p.ml.privacy.trial import Spending
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import PartialTrainingResult
 from swarmp2p.peer.options import round_to_two_significant_digits
-from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, PersonalWeightsFinder, TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import (
+    LearnerCapabilities,
+    PersonalWeightsFinder,
+    SubprocessLearner,
+    TrainingPlan,
+)
 from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.devices import ScriptDevices, parse_device_report
 from swarmp2p.sandbox.host_channel import (
@@ -85,7 +90,7 @@ class _ScriptCrashError(Exception):
     """An exception for a script that has stopped answering. Its argument is the `ScriptFailure`."""
 
 
-class TrainingScriptProxyLearner:
+class TrainingScriptProxyLearner(SubprocessLearner):
     """A learner that runs a training script in another process and forwards each call to it.
 
     The constructor starts the script and waits until it has read its data and built its model. Call `close` when done.
@@ -105,8 +110,6 @@ class TrainingScriptProxyLearner:
         LearnerFailed: If the script fails. Every method that calls the script can raise this too.
     """
 
-    is_elsewhere = True
-    """A flag that tells the peer that this learner runs the members' agreed script in another process."""
     privacy_budget: PrivacyBudget | None
     """The script's privacy budget. Like the ledger methods, it exists only if the script's framework supports one."""
 
@@ -264,7 +267,7 @@ class TrainingScriptProxyLearner:
         self._call_with_restarts(lambda channel: self._check_header(channel, schema))
 
     def write_weights_into(self, file: IO[bytes], schema: ModelFileSchema, on_chunks: BeforeChunkWriteCallback) -> None:
-        """Write the script's weights straight into `file`, as `StreamingLearner` describes."""
+        """Write the script's weights straight into `file`, as `SubprocessLearner` describes."""
 
         def transfer(channel: TrainingScriptIpcChannel) -> Exception | None:
             names = [tensor.name for tensor in schema.tensors]

@@ -38,6 +38,6 @@ def test_weight_and_finished_may_be_values_or_methods(weight, finished):
 
 
 def test_unrelated_attributes_with_the_same_names_are_ignored():
-    capabilities = LearnerCapabilities(SimpleNamespace(method="lbfgs", untrained=True, is_elsewhere="yes"))
+    capabilities = LearnerCapabilities(SimpleNamespace(method="lbfgs", untrained=True, packages_in_use=dict))
     assert capabilities.training_method.is_plain
     assert (capabilities.untrained, capabilities.is_subprocess) == (None, False)

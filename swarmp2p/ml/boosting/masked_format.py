@@ -9,7 +9,8 @@ import numpy as np
 from swarmp2p.ml.boosting import missing, slots
 from swarmp2p.ml.boosting.linear import Tensors
 from swarmp2p.ml.boosting.model import Stage, is_masked_fit, read_stage
-from swarmp2p.ml.boosting.roll_call import ENTRY_LENGTH, ROLL_TENSOR, RollCall
+from swarmp2p.ml.boosting.roll_call import ENTRY_LENGTH, RollCall
+from swarmp2p.ml.disclosure.exposure import ROLL_TENSOR
 from swarmp2p.ml.disclosure.group_counts import FIRST_CLASS
 
 MAX_COUNT = 2**19

@@ -9,9 +9,9 @@ from numpy.typing import NDArray
 
 from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.linear import Tensors
+from swarmp2p.ml.disclosure.exposure import ROLL_TENSOR
 from swarmp2p.ml.tabular.scaling import FloatArray
 
-ROLL_TENSOR = "sums.roll"
 ENTRY_LENGTH = 6 + 2 * slots.TAG_LENGTH
 """An entry holds a 1, the status, three logarithms, the tag's squared length, the tag and the table's fingerprint."""
 _MIN_SHARE = 2e-5

@@ -2,6 +2,9 @@
 
 from typing import Literal, NamedTuple
 
+ROLL_TENSOR = "sums.roll"
+"""The tensor of a model whose sums must always be masked with the same partners."""
+
 
 class Exposure(NamedTuple):
     """The facts by which a learner decides what it may send. Only its node or its simulation knows them."""

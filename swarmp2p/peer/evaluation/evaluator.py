@@ -24,8 +24,6 @@ from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.content.interface import remove_file_from_store
 from swarmp2p.dataplane.content.unixfs import Hashed, cid_text, hash_file, parse_cid
 from swarmp2p.ml.auto_method.model_files import add_method_tensors
-from swarmp2p.ml.boosting.omissions import must_stay_private
-from swarmp2p.ml.boosting.slots import has_training_site
 from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.ml.detailed_results import DetailedResults, ScoreMoments
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
@@ -251,6 +249,8 @@ class _FinalEvaluation:
 
     async def _train_alone(self, output: Path) -> None:
         """Train from the initial model as the only member, and then restore the learner's weights."""
+        from swarmp2p.ml.boosting.slots import has_training_site  # Most peers train no table.
+
         ctx, schema = self._ctx, await self._ctx.models.weights_schema()
         forget_model = ctx.site.learner.capabilities.forget_model
         if forget_model is None:
@@ -555,6 +555,8 @@ class _FinalEvaluation:
 
 
 async def _must_stay_private(model: Path) -> bool:
+    from swarmp2p.ml.boosting.omissions import must_stay_private
+
     return must_stay_private(await trio.to_thread.run_sync(read_weights, model))
 
 

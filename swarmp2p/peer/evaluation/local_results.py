@@ -180,7 +180,8 @@ class LocalEvaluationResults:
 
     def _packages(self) -> dict[str, str]:
         published = getattr(self._published_table, "packages", None)
-        return published or dict((self._ctx.site.learner.capabilities.packages_in_use or imported_package_versions)())
+        proxy = self._ctx.site.learner.capabilities.streaming
+        return published or dict(imported_package_versions() if proxy is None else proxy.packages_in_use())
 
 
 def _are_different(shared: EvaluationResult, new: EvaluationResult, metric: str) -> bool:

@@ -25,7 +25,7 @@ from swarmp2p.core.local_state import PublishedModelUpdate, WeightsAwaitingMaski
 from swarmp2p.core.mask_groups import partition_into_masking_groups
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Address, Digest
-from swarmp2p.ml.boosting.roll_call import ROLL_TENSOR
+from swarmp2p.ml.disclosure.exposure import ROLL_TENSOR
 from swarmp2p.ml.merge.secure_aggregation import (
     MAX_MEMBERS_PER_MASKED_SUM,
     MaskedCodec,

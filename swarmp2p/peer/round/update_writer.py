@@ -31,7 +31,7 @@ from swarmp2p.peer.round.weight_files import (
 )
 from swarmp2p.peer.state.model_files import ScratchFiles
 from swarmp2p.peer.state.site import Site
-from swarmp2p.peer.training.learner_capabilities import StreamingLearner
+from swarmp2p.peer.training.learner_capabilities import SubprocessLearner
 from swarmp2p.peer.training.turn import MemberTurn
 
 
@@ -87,18 +87,18 @@ class UpdateWriter:
     """Whether the next round needs the update's weights, even after a restart."""
     _is_reviewed: bool = False
 
-    def write(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> WrittenUpdate | HeldUpdate:
+    def write(self, source: Weights | SubprocessLearner, scratch: ScratchFiles) -> WrittenUpdate | HeldUpdate:
         """Review the weights, and write the update unless they have to be compared with the others' first."""
         finish = self._save(source, scratch)
         return HeldUpdate(finish) if self.size_check.is_unusual else finish()
 
-    def _save(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> Callable[[], WrittenUpdate]:
+    def _save(self, source: Weights | SubprocessLearner, scratch: ScratchFiles) -> Callable[[], WrittenUpdate]:
         """Review the weights, and return the remaining steps. The weights get a file of their own only if one is needed."""
         wire = self.turn.rule.wire
         max_abs = self.manifest.max_abs
         if wire.masked:
             return partial(self._finish_for_masking, self._save_for_masking(source, scratch))
-        if not (wire.plain or isinstance(source, Path | StreamingLearner) or self.overlaps or self.keeps_weights):
+        if not (wire.plain or isinstance(source, Path | SubprocessLearner) or self.overlaps or self.keeps_weights):
             self._review(weights := InMemoryWeightsReader(source, self.schema, max_abs))
             if not self.size_check.is_unusual:  # Only a file can wait, and be scaled down.
                 self.overlap_trainer.set_update_weights(None)
@@ -108,10 +108,10 @@ class UpdateWriter:
         hashed = write_validated_weights(source, path, self.schema, max_abs, hashed=wire.plain or self.keeps_weights)
         with path.open("rb") as file:
             self._review(MemoryMappedModelFile(self.schema, file))
-        finish_plain = partial(self._finish_plain, path, hashed, is_streamed=isinstance(source, StreamingLearner))
+        finish_plain = partial(self._finish_plain, path, hashed, is_streamed=isinstance(source, SubprocessLearner))
         return finish_plain if wire.plain else lambda: self._encode(finish_plain().path, scratch)
 
-    def _save_for_masking(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> IO[bytes]:
+    def _save_for_masking(self, source: Weights | SubprocessLearner, scratch: ScratchFiles) -> IO[bytes]:
         """Write the weights to a file without a name, so that a killed process leaves none of them on the disk."""
         try:
             folder = self.content.scratch().parent
@@ -120,8 +120,8 @@ class UpdateWriter:
             self._review(MemoryMappedModelFile(self.schema, file))
             return file
         finally:
-            if delete_weight_files := self.site.learner.capabilities.delete_weight_files:
-                delete_weight_files()
+            if (proxy := self.site.learner.capabilities.streaming) is not None:
+                proxy.delete_weight_files()
 
     def _finish_for_masking(self, file: IO[bytes]) -> IO[bytes]:
         self.size_check.limit(file, self.schema)

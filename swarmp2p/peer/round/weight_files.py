@@ -12,11 +12,11 @@ from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.unixfs import CHUNKS_PER_HASH_BATCH, HASH_SIZE, Hashed, each_chunk, leaf_hashes, root
 from swarmp2p.ml.merge.tensors import Weights, write_to_anonymous_file, write_weights, write_weights_with_chunk_callback
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
-from swarmp2p.peer.training.learner_capabilities import StreamingLearner
+from swarmp2p.peer.training.learner_capabilities import SubprocessLearner
 
 
 def write_validated_weights(
-    source: Weights | StreamingLearner, destination: Path, schema: ModelFileSchema, max_abs: float, *, hashed: bool
+    source: Weights | SubprocessLearner, destination: Path, schema: ModelFileSchema, max_abs: float, *, hashed: bool
 ) -> Hashed | None:
     """Write weights to a file, and validate each chunk along the way.
 
@@ -37,7 +37,7 @@ def write_validated_weights(
     if isinstance(source, Path):
         write_weights(source, destination, schema)
         validator.check_file(destination)
-    elif isinstance(source, StreamingLearner):
+    elif isinstance(source, SubprocessLearner):
         with translate_disk_full_errors(destination.parent), open(destination, "wb", opener=_open_private) as file:
             source.write_weights_into(file, schema, validator.check_chunks)
     else:
@@ -52,11 +52,11 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def write_validated_anonymous_file(
-    source: Weights | StreamingLearner, folder: Path, schema: ModelFileSchema, max_abs: float
+    source: Weights | SubprocessLearner, folder: Path, schema: ModelFileSchema, max_abs: float
 ) -> IO[bytes]:
     """Write and validate weights like `write_validated_weights`, but return them as an open file that has no name."""
     check = _ChunkValidator(schema, max_abs, hashed=False).check_chunks
-    if not isinstance(source, StreamingLearner):
+    if not isinstance(source, SubprocessLearner):
         return write_to_anonymous_file(source, folder, schema, check, CHUNKS_PER_HASH_BATCH)
     with translate_disk_full_errors(folder), contextlib.ExitStack() as on_failure:
         file = on_failure.enter_context(tempfile.TemporaryFile(dir=folder))

@@ -1,8 +1,9 @@
 """Protocols for a learner's optional methods, and the only code that checks which of them a learner has.
 
-A learner need not inherit from a protocol. Except for `StreamingLearner`, it may implement any part of one.
+A learner need not inherit from a protocol, and may implement any part of one.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -14,7 +15,6 @@ from typing import (
     NamedTuple,
     Protocol,
     TypeAlias,
-    runtime_checkable,
 )
 
 from swarmp2p.core.tensor_schema import ModelFileSchema
@@ -155,28 +155,25 @@ class TermsProposingLearner(Protocol):
         """Return any of `rounds`, `rule` and `min_updates`, in the form of a draft."""
 
 
-class SubprocessLearner(Protocol):
-    """A proxy for the members' shared training script, which runs in its own process."""
+class SubprocessLearner(ABC):
+    """The base of a proxy for a learner in another process, such as the members' shared training script.
 
-    is_elsewhere: bool
+    Such a learner receives merged models as files, and can spare the peer the file of `get_weights`.
+    """
 
+    @abstractmethod
     def packages_in_use(self) -> Mapping[str, str]:
-        """Return the versions of the packages that the script has imported."""
+        """Return the versions of the packages that the other process has imported."""
 
+    @abstractmethod
     def delete_weight_files(self) -> None:
         """Delete the file that `get_weights` produced."""
 
-
-@runtime_checkable
-class StreamingLearner(Protocol):
-    """The additional methods of a learner in another process, which spare the peer the file of `get_weights`.
-
-    Such a learner receives merged models as files.
-    """
-
+    @abstractmethod
     def require_matching_model(self, schema: ModelFileSchema) -> None:
         """Raise `SchemaMismatch` if the learner's tensors, columns, classes or vocabulary differ from those of `schema`."""
 
+    @abstractmethod
     def write_weights_into(
         self, file: IO[bytes], schema: ModelFileSchema, on_chunks: Callable[[int, memoryview], object]
     ) -> None:
@@ -219,8 +216,6 @@ class LearnerCapabilities:
     table_predictor = _OptionalMethod(TableLearner.table_predictor)
     forget_model = _OptionalMethod(RoundManagingLearner.forget_model)
     default_terms = _OptionalMethod(TermsProposingLearner.default_terms)
-    packages_in_use = _OptionalMethod(SubprocessLearner.packages_in_use)
-    delete_weight_files = _OptionalMethod(SubprocessLearner.delete_weight_files)
 
     def __init__(self, learner: object) -> None:
         self._learner: Any = learner
@@ -314,12 +309,12 @@ class LearnerCapabilities:
     @property
     def is_subprocess(self) -> bool:
         """Whether the learner is a `SubprocessLearner`."""
-        return getattr(self._learner, "is_elsewhere", None) is True
+        return isinstance(self._learner, SubprocessLearner)
 
     @property
-    def streaming(self) -> StreamingLearner | None:
-        """The learner itself, if it has both methods of `StreamingLearner`."""
-        return self._learner if isinstance(self._learner, StreamingLearner) else None
+    def streaming(self) -> SubprocessLearner | None:
+        """The learner itself, if it is a `SubprocessLearner`."""
+        return self._learner if isinstance(self._learner, SubprocessLearner) else None
 
     @property
     def declared_weight(self) -> Any:

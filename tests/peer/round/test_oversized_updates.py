@@ -20,6 +20,7 @@ from swarmp2p.ml.merge.tensors import read_weights, write_weights_with_chunk_cal
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.ml.update_guard import OversizedUpdate, UpdateMagnitude
 from swarmp2p.peer.notices.size_exchange import SizeNotice, decode_size_notice, encode_size_notice
+from swarmp2p.peer.training.learner_capabilities import SubprocessLearner
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all, run_memory_swarm
 from tests.quick_swarm import open_quick_swarm
@@ -55,12 +56,18 @@ class Approaching:
         self.weights = {"w": np.array(weights["w"])}
 
 
-class Streaming(Approaching):
+class Streaming(Approaching, SubprocessLearner):
     """Exchanges files, as the proxy of a sandboxed script does."""
 
     def __init__(self, folder, *bad_trainings):
         super().__init__(*bad_trainings)
         self._file = folder / "streamed.safetensors"
+
+    def packages_in_use(self):
+        return {}
+
+    def delete_weight_files(self):
+        self._file.unlink(missing_ok=True)
 
     def require_matching_model(self, schema):
         pass
