@@ -31,6 +31,7 @@ from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, parse_model_a
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
+from swarmp2p.peer.documents import DocumentStore
 from swarmp2p.peer.events import ROUND_STEP_DESCRIPTIONS, Event, StepHook
 from swarmp2p.peer.files.personal_weights import ScoredPersonalWeights
 from swarmp2p.peer.state.chain_facts import ChainFacts
@@ -117,6 +118,7 @@ class Context:
         )
         self.stored_models = StoredModels(self, self.rule, self.content, self.fetcher)
         self.live.codec = lambda: self.models.delta_codec
+        self.documents = DocumentStore(self.host, self.request_session)
         self.plan = RoundPlan(self)
         self.downloads = Downloads(self, self.plan, self.fetcher, self.models, self.rule, self.tls)
         self.fetcher.name_of = self.name_of
@@ -244,6 +246,7 @@ class Context:
         self.clock.sync_with_chain(view)
         self._view_changed.set()
         self._view_changed = trio.Event()
+        self.documents.wake()  # The view decides which documents are valid.
         self.notify_change()
 
     async def wait_for_new_view(self) -> None:

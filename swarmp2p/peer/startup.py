@@ -293,7 +293,7 @@ async def open_context_from_resources(
 ) -> AsyncIterator[Context]:
     """Enroll if necessary, open the content store, and yield the peer's shared state."""
     with claim_model(options.learner, layers.home.key.address) as claim:
-        async with _open_context(layers, options, hooks) as context:
+        async with _open_context(layers, options, hooks) as context, context.documents.running():
             claim.has_ended = lambda: context.view.phase is Phase.STOPPED
             context.site.learner.watch = claim.watch
             context.site.learner.observe_training = claim.observe_training

@@ -36,7 +36,7 @@ def play(shortcuts, few_threads, tmp_path_factory, monkeypatch, caplog):  # noqa
     from tests.combinations.scenario import Scenario
     from tests.combinations.swarm import open_swarm
 
-    monkeypatch.setattr("swarmp2p.peer.votes.proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL", 2)  # It also repeats votes.
+    monkeypatch.setattr("swarmp2p.peer.votes.proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL", 2)
 
     async def play(case):
         noise = random.Random(case.seed)

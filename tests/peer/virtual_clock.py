@@ -16,6 +16,7 @@ from swarmp2p.peer.state.clock import ChainCorrectedClock
 from swarmp2p.testing.virtual_time import VirtualTime
 
 LOCAL_TIMERS = [
+    "documents.POLL_INTERVAL",
     "votes.proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL",
     "status.snapshot.STATUS_POLL_INTERVAL",
     "status.round_log.LOG_MESSAGE_POLL_INTERVAL",

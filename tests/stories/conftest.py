@@ -33,5 +33,5 @@ def open_swarm(few_threads, observe_often, tmp_path, monkeypatch):  # noqa: F811
         return open_sites(training, tmp_path / name, 0, has_own_chain=True, operators_class=Sites, timeout=1200)
 
     monkeypatch.setattr(LearnerThread, "call", call_unless_stuck)
-    monkeypatch.setattr(proposals, "PROPOSAL_DIRECTORY_POLL_INTERVAL", 2)  # It also repeats votes.
+    monkeypatch.setattr(proposals, "PROPOSAL_DIRECTORY_POLL_INTERVAL", 2)
     return open_swarm

@@ -19,10 +19,10 @@ from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.round_rules import count_awaited_members
 from swarmp2p.core.types import Address, Status
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.hosting.founder_duties import sign_invitation
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.issued_tickets import find_presented_ticket
 from swarmp2p.peer.hosting.member_histories import MemberHistories
+from swarmp2p.peer.hosting.renewals import sign_invitation
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange, verify_roster
 from swarmp2p.peer.hosting.seats import MAX_SEATS, Seats
 from swarmp2p.peer.hosting.succession import find_expelled

@@ -15,8 +15,7 @@ from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
-from swarmp2p.peer.hosting.roster_exchange import RosterExchange
+from swarmp2p.peer.hosting.roster_exchange import CHECK_INTERVAL, RosterExchange
 
 if TYPE_CHECKING:
     from swarmp2p.peer.connections.transfers import TlsConnectionManager

@@ -1,14 +1,11 @@
-"""What a founder's running peer adds to the roster by itself, and the renewals that it sends to the members."""
+"""What a founder's running peer adds to the roster by itself."""
 
-import json
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import partial
 
 import trio
 
-from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.control.terms.roster_facts import (
     CONTINUE,
     RETURN,
@@ -20,29 +17,20 @@ from swarmp2p.control.terms.roster_facts import (
     Renewal,
     VoteOrder,
 )
-from swarmp2p.core.chain_view import Member
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.presence import has_left
 from swarmp2p.core.types import Address, Phase, Status
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL, deliver, keep_members_informed
 from swarmp2p.peer.hosting.membership_report import list_orders
 from swarmp2p.peer.hosting.migration import adopt_late_members
 from swarmp2p.peer.hosting.more_rounds import MoreRounds
-from swarmp2p.peer.hosting.orders import ORDERS_PROTOCOL_ID, RETRY_DELAY
-from swarmp2p.peer.hosting.roster_exchange import RosterExchange
+from swarmp2p.peer.hosting.orders import RETRY_DELAY
+from swarmp2p.peer.hosting.roster_exchange import CHECK_INTERVAL, RosterExchange
 from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
 from swarmp2p.peer.status.status_text import LogReminderSchedule
 
 _log = logging.getLogger(__name__)
-
-
-def sign_invitation(ctx: Context, member: Member, max_weight: int) -> Invitation:
-    """Return the founder's invitation to the membership that the roster grants a key."""
-    until = max(ctx.site.roster.current.expiries[member.owner], member.expires)
-    body = new_invitation_payload(member, ctx.config.purpose, max_weight, until, until)
-    return Invitation(ctx.manifest.chain_id, ctx.manifest.contract, body).signed(ctx.site.key, ctx.domain)
 
 
 class FounderDuties:
@@ -75,16 +63,12 @@ class FounderDuties:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run until cancelled."""
-        ctx = self._ctx
         delay = await self._try_to_reconcile()
-        async with trio.open_nursery() as nursery:
-            send = partial(deliver, ctx.host, ORDERS_PROTOCOL_ID)
-            nursery.start_soon(keep_members_informed, ctx.host, self._renewal_for, send)
-            task_status.started()
-            while True:
-                await trio.sleep(delay)
-                delay = await self._try_to_reconcile()
-                self._remind_of_open_orders()
+        task_status.started()
+        while True:
+            await trio.sleep(delay)
+            delay = await self._try_to_reconcile()
+            self._remind_of_open_orders()
 
     async def _try_to_reconcile(self) -> float:
         """Return the seconds until the next attempt."""
@@ -190,14 +174,3 @@ class FounderDuties:
             ):
                 if order.waits_for and order.action != "renew":
                     _log.warning("%s", order)
-
-    def _renewal_for(self, address: Address) -> bytes:
-        """Return the message with a member's renewal, or nothing if its membership is as long as the roster grants."""
-        ctx = self._ctx
-        member = ctx.view.member(address)
-        granted = ctx.site.roster.current.expiries.get(address, 0)
-        if member is None or not member.status.enrolled or member.expires >= granted:
-            return b""
-        invitation = sign_invitation(ctx, member, member.max_weight)
-        # With the round, the message also reaches a member that has restarted unnoticed.
-        return json.dumps({"invitation": invitation.to_json(), "round": ctx.view.round}).encode()

@@ -265,7 +265,9 @@ class MemberHistories:
     async def _verify(self, swarm: ReportedSwarm, name: str, upload: Path) -> None:
         if name == ROSTER_UPLOAD:
             entries = parse_untrusted_json(await trio.to_thread.run_sync(upload.read_bytes))
-            await self._exchange.add(await trio.to_thread.run_sync(verify_roster, entries, self._ctx.site.key.address))
+            await self._exchange.merge(
+                await trio.to_thread.run_sync(verify_roster, entries, self._ctx.site.key.address)
+            )
         elif name == RECORD_UPLOAD:
             async with self._audit_lock:
                 path = upload.replace(upload.with_suffix(".jsonl"))

@@ -23,7 +23,7 @@ from swarmp2p.peer.hosting.following import FOUNDER_START_TIMEOUT, Follower
 from swarmp2p.peer.hosting.founder_contact import FIRST_INQUIRY_DELAY, FounderOutdated, watch_standing
 from swarmp2p.peer.hosting.founder_duties import FounderDuties
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.member_notices import MemberNotices, keep_founder_informed
+from swarmp2p.peer.hosting.member_notices import MemberNotices
 from swarmp2p.peer.hosting.membership_report import list_orders
 from swarmp2p.peer.hosting.more_rounds import MoreRounds, find_due_limit, find_order_to_return
 from swarmp2p.peer.hosting.orders import OrderService, find_order_to_continue
@@ -53,6 +53,7 @@ class Membership:
         self._ctx = ctx
         self.exchange = RosterExchange(ctx)
         self.orders = OrderService(ctx)
+        self._notices = MemberNotices(ctx)
         self.records: FounderRecords | None = None
         self._follower: Follower | None = None
         self._has_waited_for_roster = False
@@ -68,12 +69,11 @@ class Membership:
             await trio.to_thread.run_sync(self.records.ask_for_rounds, ctx.manifest.contract, ctx.view, own_rounds)
         more_rounds = MoreRounds(ctx, self.records, self.exchange, report, can_restart=can_restart)
         duties = FounderDuties(ctx, self.records, self.exchange, report, more_rounds)
-        for service in (self.exchange, duties, self.orders):
+        for service in (duties, self.orders):
             await nursery.start(service.run)
-        notices = MemberNotices(ctx)
-        await nursery.start(keep_spending_recorded, ctx, notices)
+        await nursery.start(keep_spending_recorded, ctx, self._notices)
         nursery.start_soon(follow_relays, ctx)
-        nursery.start_soon(retire_relays, ctx, notices.relays, report)
+        nursery.start_soon(retire_relays, ctx, self._notices.relays, report)
         return self.records
 
     async def start_as_member(
@@ -83,9 +83,7 @@ class Membership:
         self._follower = follower
         follower.context = ctx
         ctx.experiment.approved_rounds = read_approved_rounds(ctx.site.home.path, ctx.manifest, approve)
-        for service in (self.exchange, self.orders):
-            await nursery.start(service.run)
-        nursery.start_soon(keep_founder_informed, ctx)
+        await nursery.start(self.orders.run)
         nursery.start_soon(follow_relays, ctx)
         nursery.start_soon(watch_standing, self._find_doubt, partial(self._inquire, ask_founder), self._expects_move)
         if ctx.experiment.approved_rounds is not None:

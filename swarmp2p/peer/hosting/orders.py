@@ -16,19 +16,14 @@ from swarmp2p.control.terms.roster_facts import CONTINUE, ROLLBACK, STOP, VoteOr
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.messages import Vote
 from swarmp2p.core.types import NO_ADDRESS, Address, Phase, Status, VoteKind
-from swarmp2p.core.untrusted_json import parse_untrusted_json
-from swarmp2p.dataplane.network.interface import PREFIX, Stream
-from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT
+from swarmp2p.peer.hosting.renewals import Renewals
 
 _log = logging.getLogger(__name__)
 
-ORDERS_PROTOCOL_ID = f"{PREFIX}/orders"
 RETRY_DELAY = 30.0
 BALLOT_RENEWAL_INTERVAL = 86_400.0
 """Seconds after which a vote that has not passed is signed again, well before its ballot expires."""
-_MAX_MESSAGE_BYTES = 1 << 16
 _VOTE_KINDS = {STOP: VoteKind.STOP, ROLLBACK: VoteKind.ROLLBACK, CONTINUE: VoteKind.REOPEN}
 
 Decision: TypeAlias = tuple[VoteKind, Address, int]
@@ -78,7 +73,7 @@ class OrderService:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run until cancelled."""
         ctx = self._ctx
-        ctx.host.handle(ORDERS_PROTOCOL_ID, self._receive)
+        Renewals(ctx, self.renew_with)
         task_status.started()
         while True:
             changed = ctx.next_change_event()
@@ -91,15 +86,6 @@ class OrderService:
             else:
                 with trio.move_on_after(BALLOT_RENEWAL_INTERVAL):
                     await changed.wait()
-
-    async def _receive(self, stream: Stream, sender: Address) -> None:
-        ctx = self._ctx
-        if ctx.manifest.founders != (sender,):
-            return
-        message = parse_untrusted_json(await receive_until_eof(stream, _MAX_MESSAGE_BYTES))
-        self._renewal = Invitation.from_json(message["invitation"]) if "invitation" in message else None
-        ctx.notify_change()
-        await send_with_eof(stream, ACKNOWLEDGMENT)
 
     async def _renew(self) -> None:
         ctx = self._ctx

@@ -23,7 +23,6 @@ from swarmp2p.peer.files.saved_models import Merge, write_exported_model
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.handover import History, plan_handover
 from swarmp2p.peer.hosting.member_histories import MemberHistories, ReportedSwarm
-from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
 from swarmp2p.peer.hosting.model_conversion import convert_like
 from swarmp2p.peer.hosting.more_rounds import remaining_rounds
 from swarmp2p.peer.hosting.orders import RETRY_DELAY
@@ -35,6 +34,7 @@ from swarmp2p.peer.hosting.outdated_founder import (
     read_missing_merge,
 )
 from swarmp2p.peer.hosting.own_history import lacks_merge
+from swarmp2p.peer.hosting.roster_exchange import CHECK_INTERVAL
 from swarmp2p.peer.hosting.succession import hand_over, store_best_model, waiting_for
 from swarmp2p.peer.status.status_text import list_first_names
 

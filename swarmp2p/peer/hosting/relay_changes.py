@@ -21,7 +21,7 @@ from swarmp2p.dataplane.dialing.relay_access import MAX_RELAYS, RETIREMENT_SECON
 from swarmp2p.dataplane.dialing.relay_list import RelayList, decode_passes, encode_passes
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
-from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
+from swarmp2p.peer.hosting.roster_exchange import CHECK_INTERVAL
 from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
 from swarmp2p.peer.status.status_text import list_first_names
 

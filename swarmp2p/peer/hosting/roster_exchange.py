@@ -1,9 +1,9 @@
-"""The exchange of the roster between connected members, which compare their copies and send each other what differs."""
+"""The roster as a type of documents, which every member gets and passes on."""
 
 import json
 import logging
+import math
 from collections.abc import Collection
-from typing import Any
 
 import trio
 
@@ -13,40 +13,46 @@ from swarmp2p.control.terms.roster_facts import Entry, Fact
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
-from swarmp2p.dataplane.network.interface import PREFIX, Stream
-from swarmp2p.dataplane.network.streams import receive_until_eof, send_request_and_read_response, send_with_eof
-from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
 from swarmp2p.peer.chain.chain_watcher import update_network_allowlist
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL, keep_members_informed
+from swarmp2p.peer.documents import DocumentType, content_id
 
 _log = logging.getLogger(__name__)
 
-ROSTER_PROTOCOL_ID = f"{PREFIX}/roster"
+CHECK_INTERVAL = 1.0
+"""Seconds between the checks with which the services around the roster notice a change. A check causes no traffic."""
 MAX_ROSTER_MESSAGE_BYTES = 4 * 2**20
 CATCH_UP_TIMEOUT = 20.0
 """Seconds after its start for which a founder waits to hear from a member, in case its home is from a backup."""
 _STORAGE_RETRY_DELAY = 30.0
 
 
-class RosterExchange:
-    """A background task that keeps the home's roster and the connected members' equal, and enforces it.
+class RosterExchange(DocumentType):
+    """The entries of the home's roster, which this class keeps equal to the connected members', and enforces.
+
+    An entry's ID as a document covers its signatures too.
 
     Attributes:
         compared: An event that is set once this copy has everything that some other member's has.
     """
 
+    name = "roster"
+    max_bytes = MAX_ROSTER_MESSAGE_BYTES
+
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self._applied = ctx.site.roster.current
+        self._serialized = _serialize(self._applied)
         self._started_at = trio.current_time()
+        self._retry_at = -math.inf
         self._had_others = any(member.address != ctx.store.me for member in ctx.view.members)
-        self.compared = trio.Event()
-        self._sent: dict[Address, Roster] = {}
+        ctx.documents.register(self)
+        self.compared = ctx.documents.caught_up(self)
 
     def has_informed(self, member: Address, fact: Fact) -> bool:
-        """Return whether a member has had a fact since this peer last compared its copy with that member's."""
-        return member in self._sent and fact in self._sent[member].facts(type(fact))
+        """Return whether a connected member has a fact."""
+        ids = (content_id(_encode(entry)) for entry in self._applied.entries.values() if entry.fact == fact)
+        return any(self._ctx.documents.has_delivered(self, id_, member) for id_ in ids)
 
     @property
     def has_caught_up(self) -> bool:
@@ -54,34 +60,18 @@ class RosterExchange:
         is_overdue = trio.current_time() >= self._started_at + timeouts.scale_for_latency(CATCH_UP_TIMEOUT)
         return self.compared.is_set() or is_overdue or not self._had_others
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled."""
-        ctx = self._ctx
-        ctx.host.handle(ROSTER_PROTOCOL_ID, self._answer)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(keep_members_informed, ctx.host, lambda _: self._applied.digest.encode(), self._compare)
-            task_status.started()
-            while True:
-                await trio.sleep(CHECK_INTERVAL)
-                try:
-                    if ctx.site.roster.needs_refresh:
-                        await trio.to_thread.run_sync(ctx.site.roster.refresh)
-                except (SwarmError, OSError) as error:
-                    _log.warning("Could not read or store the swarm's roster: %s (retrying)", error)
-                    self.apply()
-                    await trio.sleep(_STORAGE_RETRY_DELAY)
-                self.apply()
-
     def apply(self) -> None:
-        """Enforce whatever has been added to the roster."""
+        """Enforce whatever has been added to the roster, and pass it on."""
         ctx = self._ctx
         if ctx.site.roster.current is not self._applied:
             self._applied = ctx.site.roster.current
+            self._serialized = _serialize(self._applied)
             update_network_allowlist(ctx)
             ctx.notify_change()
+            ctx.documents.wake()
 
-    async def add(self, roster: Roster) -> None:
-        """Store and enforce verified facts. They hold even if the disk is full, and `run` then stores them later."""
+    async def merge(self, roster: Roster) -> None:
+        """Store and enforce verified facts. They hold even if the disk is full, and `refresh` then stores them later."""
         try:
             await trio.to_thread.run_sync(self._ctx.site.roster.add, roster)
         except (SwarmError, OSError) as error:
@@ -89,49 +79,40 @@ class RosterExchange:
         finally:
             self.apply()
 
-    async def _compare(self, member: Address, digest: bytes) -> bool:
-        roster = self._applied
+    def ids(self) -> Collection[str]:
+        return self._serialized.keys()
+
+    async def read(self, id_: str) -> bytes:
+        return self._serialized[id_]
+
+    async def add(self, data: bytes, sender: Address) -> None:
+        await self.add_all([data], sender)
+
+    async def add_all(self, documents: list[bytes], sender: Address) -> None:
+        """Add all entries or none, so that an admission never takes effect without its revocation."""
+
+        def verify() -> Roster:
+            return verify_roster([*map(parse_untrusted_json, documents)], self._ctx.site.roster.founder)
+
+        await self.merge(await trio.to_thread.run_sync(verify))
+
+    async def refresh(self) -> None:
+        roster = self._ctx.site.roster
         try:
-            response = await self._ask(member, {"digest": digest.decode()})
-            if "ids" in response:
-                theirs, ours = _read_ids(response["ids"]), self._ctx.site.roster.current.entries.keys()
-                request = {"entries": self._select(ours - theirs), "wanted": sorted(theirs - ours)}
-                await self._receive(await self._ask(member, request))
-        except (SwarmError, ValueError, *CONNECTION_ERRORS) as error:  # It is starting, or is a minimal client.
-            _log.debug("Could not compare the roster with that of 0x%s: %r", member.hex(), error)
-            return False
-        self.compared.set()
-        self._sent[member] = roster
-        return True
+            if trio.current_time() >= self._retry_at and roster.needs_refresh:
+                await trio.to_thread.run_sync(roster.refresh)
+        except (SwarmError, OSError) as error:
+            _log.warning("Could not read or store the swarm's roster: %s (retrying)", error)
+            self._retry_at = trio.current_time() + _STORAGE_RETRY_DELAY
+        self.apply()
 
-    async def _ask(self, member: Address, request: dict[str, Any]) -> dict[str, Any]:
-        data = json.dumps(request).encode()
-        host = self._ctx.host
-        return _parse(
-            await send_request_and_read_response(host, member, ROSTER_PROTOCOL_ID, data, MAX_ROSTER_MESSAGE_BYTES)
-        )
 
-    async def _answer(self, stream: Stream, _: Address) -> None:
-        request = _parse(await receive_until_eof(stream, MAX_ROSTER_MESSAGE_BYTES))
-        roster = self._ctx.site.roster.current
-        response: dict[str, Any] = {}
-        if "digest" not in request:
-            await self._receive(request)
-            response["entries"] = self._select(_read_ids(request.get("wanted")))
-        elif request["digest"] != roster.digest:
-            response["ids"] = [*roster.entries]
-        if "ids" not in response:
-            self.compared.set()
-        await send_with_eof(stream, json.dumps(response).encode())
+def _encode(entry: Entry) -> bytes:
+    return json.dumps(entry.to_json(), sort_keys=True, separators=(",", ":")).encode()
 
-    def _select(self, ids: Collection[str]) -> list[dict[str, Any]]:
-        return [entry.to_json() for id_, entry in self._ctx.site.roster.current.entries.items() if id_ in ids]
 
-    async def _receive(self, message: dict[str, Any]) -> None:
-        if message.get("entries"):
-            await self.add(
-                await trio.to_thread.run_sync(verify_roster, message["entries"], self._ctx.site.roster.founder)
-            )
+def _serialize(roster: Roster) -> dict[str, bytes]:
+    return {content_id(data): data for data in map(_encode, roster.entries.values())}
 
 
 def verify_roster(entries: object, founder: Address) -> Roster:
@@ -139,16 +120,3 @@ def verify_roster(entries: object, founder: Address) -> Roster:
     if not isinstance(entries, list):
         raise MessageRefused("The entries of the roster are not a list.")
     return Roster(Entry.parse(entry, founder) for entry in entries)
-
-
-def _parse(data: bytes) -> dict[str, Any]:
-    message = parse_untrusted_json(data)
-    if not isinstance(message, dict):
-        raise MessageRefused("The message about the roster is not a JSON object.")
-    return message
-
-
-def _read_ids(value: object) -> set[str]:
-    if not isinstance(value, list) or not all(isinstance(id_, str) for id_ in value):
-        raise MessageRefused("The IDs of the roster's entries are not a list of strings.")
-    return set(value)

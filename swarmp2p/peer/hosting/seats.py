@@ -31,7 +31,7 @@ from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.peer.chain.chain_watcher import read_multiaddrs, update_network_allowlist
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
-from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
+from swarmp2p.peer.hosting.roster_exchange import CHECK_INTERVAL
 
 _log = logging.getLogger(__name__)
 

@@ -48,10 +48,10 @@ from swarmp2p.peer.hosting.handover import HandoverPlan, History, plan_handover
 from swarmp2p.peer.hosting.home_repair import is_first_model_of
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, start_member
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
-from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
 from swarmp2p.peer.hosting.migration import migrate_home
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.outdated_founder import outdated_error, read_missing_merge
+from swarmp2p.peer.hosting.roster_exchange import CHECK_INTERVAL
 from swarmp2p.peer.hosting.succession import count_last_trainers, keep_expulsions
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES

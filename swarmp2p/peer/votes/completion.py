@@ -187,7 +187,7 @@ class TrainingCompletionTracker:
                 ballots = [Ballot(ctx.manifest.chain_id, ctx.manifest.contract, vote)]
             for ballot in ballots:
                 if ballot_or_invitation_id(ballot) not in self._signed_ballot_ids:
-                    await self._proposals.add(ballot.signed(ctx.site.key, ctx.domain))
+                    await self._proposals.submit(ballot.signed(ctx.site.key, ctx.domain))
                     self._signed_ballot_ids.add(ballot_or_invitation_id(ballot))
                     self._log_vote()
         except (SwarmError, OSError) as error:

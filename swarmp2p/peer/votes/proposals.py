@@ -1,19 +1,19 @@
 """Pending proposals (invitations and ballots) and their exchange between peers.
 
-Each signature is gossiped to all members, and a ballot with enough signatures is executed.
+Each signature is a document that all members get, and a ballot with enough signatures is executed.
 """
 
 import logging
-import math
 import sqlite3
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from functools import lru_cache
 
 import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.caches import evict_oldest
+from swarmp2p.common.connection_limits import RateLimiter
 from swarmp2p.common.identity import ECDSA_SIGNATURE_BYTES, keccak256, recover_vote_or_invite_signer
 from swarmp2p.control.terms.ballot import MAX_PROPOSAL_LIFETIME_SECONDS, Ballot, validate_ballot_for_execution
 from swarmp2p.control.terms.document_store import (
@@ -30,9 +30,9 @@ from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.errors import BallotRefused, MessageRefused, SwarmError
 from swarmp2p.core.messages import Invite, Vote
 from swarmp2p.core.types import Address, Status, VoteKind
-from swarmp2p.dataplane.network.interface import topic_name
 from swarmp2p.dataplane.network.messages import decode_invitation_or_vote, encode_invitation_or_vote
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.documents import DocumentType, content_id
 
 MAX_PROPOSALS_PER_MEMBER = 4
 """The maximum number of pending proposals from one member.
@@ -59,8 +59,6 @@ class TrackedProposal:
     document: BallotOrInvitation
     obsolete_since: float | None = None
     event_emitted: bool = False
-    sent_at: dict[bytes, float] = field(default_factory=dict)
-    """The time at which each of this member's signatures was last gossiped."""
     ready_at: float | None = None
     """The time at which the proposal became executable, or at which the latest attempt to execute it failed."""
     checked_signatures: int = 0
@@ -239,30 +237,35 @@ class ProposalPool:
 
 PROPOSAL_DIRECTORY_POLL_INTERVAL = 1.0
 """Seconds between scans of the proposals directory, to which another process may add a proposal."""
-IDLE_SIGNATURE_RESEND_INTERVAL = 600.0
-SIGNATURE_RESEND_INTERVAL = 10.0
-"""Seconds after which this member's signatures are gossiped again, for members that were offline."""
+SIGNATURE_RATE = 50.0
+"""The signatures per second that are taken from one member, after a first `SIGNATURE_BURST`."""
+SIGNATURE_BURST = 512
 
 _RECOVERABLE_ERRORS = (SwarmError, OSError, sqlite3.Error)
 """Errors that stop neither training nor voting, such as a full disk, an unresponsive chain or unreadable files."""
 _log = logging.getLogger(__name__)
 
 
-class ProposalService:
+class ProposalService(DocumentType):
     """A background task that exchanges members' signatures on invitations and ballots (proposed governance decisions),
     and executes the ballots that pass.
     """
+
+    name = "proposals"
+    max_bytes = 512
 
     def __init__(self, context: Context) -> None:
         self._ctx = context
         swarm_id = context.manifest.chain_id, context.manifest.contract
         self._document_store = BallotAndInvitationStore(context.site.home.papers)
-        self._topic = topic_name(*swarm_id, "decisions")
         self._pool = ProposalPool(self._owner(context.store.me), swarm_id, context.config, context.domain)
         self._lock = trio.Lock()
         """A lock that is held while the directory and the in-memory pool may differ."""
         self._wakeup = trio.Event()
         self._last_warning = ""
+        self._signatures: dict[str, bytes] = {}
+        """The signatures that this member passes on, as documents by ID."""
+        self._rate = RateLimiter(SIGNATURE_RATE, SIGNATURE_BURST)
 
     def _owner(self, account: Address) -> Address:
         member = self._ctx.view.member(account)
@@ -273,54 +276,60 @@ class ProposalService:
         """The invitations and ballots (proposed governance decisions) that await signatures or execution, by ID."""
         return self._pool.open_proposals(self._ctx.view, self._ctx.clock())
 
-    async def run(self) -> None:
-        """Send, receive and execute proposals until cancelled."""
-        incoming = self._ctx.host.subscribe(self._topic, self._is_valid)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._watch)
-            async for author, data in incoming:
-                await self._on_message(author, data)
-
-    async def add(self, proposal: BallotOrInvitation) -> BallotOrInvitation:
-        """Store a proposal, trigger its immediate gossip, and return it with all known signatures."""
+    async def submit(self, proposal: BallotOrInvitation) -> BallotOrInvitation:
+        """Store a proposal, pass it on, and return it with all known signatures."""
         async with self._lock:
             return await self._add(proposal)
 
     async def _add(self, proposal: BallotOrInvitation) -> BallotOrInvitation:
         combined = await trio.to_thread.run_sync(self._document_store.add, proposal)
         self._pool.put(ballot_or_invitation_id(combined), combined)
+        self._list_signatures()
         self._wakeup.set()
         return combined
 
-    # Incoming
+    # Signatures as documents
 
-    def _is_valid(self, author: Address, data: bytes) -> bool:
-        """Return whether to forward a gossiped proposal: the owner account of the sending member must have signed it
-        and be allowed to propose it, and it must still be open (executable once it has enough signatures).
-        """
-        author = self._owner(author)
-        try:
-            body, signature = decode_invitation_or_vote(data)
-        except MessageRefused as refusal:
-            _log.info("Rejected an invalid invitation or vote message from member 0x%s: %s", author.hex(), refusal)
-            return False
-        if not self._pool.may_propose(author, body, self._ctx.view, self._ctx.clock()):
-            return False
-        return self._pool.accepts_signature(author, self._build_proposal(body, signature))
+    def _list_signatures(self) -> None:
+        """List the ECDSA signatures that other members would accept. Those of contract wallets are exchanged as files."""
+        view, now = self._ctx.view, self._ctx.clock()
+        documents = [
+            encode_invitation_or_vote(proposal.body, signature)
+            for proposal in self.pending.values()
+            for signature, signer in zip(proposal.signatures, self._pool.signers(proposal), strict=True)
+            if signer is not None
+            and len(signature) == ECDSA_SIGNATURE_BYTES
+            and self._pool.may_propose(signer, proposal.body, view, now)
+        ]
+        if documents != [*self._signatures.values()]:
+            self._signatures = {content_id(data): data for data in documents}
+            self._ctx.documents.wake()
 
-    async def _on_message(self, author: Address, data: bytes) -> None:
+    def ids(self) -> Collection[str]:
+        return self._signatures.keys()
+
+    async def read(self, id_: str) -> bytes:
+        return self._signatures[id_]
+
+    async def add(self, data: bytes, sender: Address) -> None:
+        await self._rate.wait(sender)
+        proposal = self._build_proposal(*decode_invitation_or_vote(data))
+        (author,) = self._pool.signers(proposal)
+        if author is None:
+            raise MessageRefused("The signature on a proposal is invalid.")
+        if not self._pool.may_propose(author, proposal.body, self._ctx.view, self._ctx.clock()):
+            # The sender tries again for as long as its own view of the chain permits the proposal.
+            raise SwarmError("The proposal is not open to its signer in this peer's view of the chain.")
         try:
-            proposal = self._build_proposal(*decode_invitation_or_vote(data))
             async with self._lock:
-                await self._store_received(self._owner(author), proposal)
+                await self._store_received(author, proposal)
         except _RECOVERABLE_ERRORS as error:
-            _log.warning("Could not store a proposal from %s: %s", self._ctx.name_of(author), error)
+            self._warn_once(f"Could not store a proposal from {self._ctx.name_of(sender)}: {error}")
+            raise
 
     async def _store_received(self, author: Address, proposal: BallotOrInvitation) -> None:
         id_ = ballot_or_invitation_id(proposal)
-        if not self._pool.accepts_signature(
-            author, proposal
-        ):  # Another signature arrived while this one was waiting for the lock.
+        if not self._pool.accepts_signature(author, proposal):
             return
         entry = self._pool.tracked.get(id_)
         if entry is not None and proposal.signatures[0] in entry.document.signatures:
@@ -340,9 +349,11 @@ class ProposalService:
             return Ballot(chain_id, contract, body, (signature,))
         return Invitation(chain_id, contract, body, (signature,))
 
-    # Outgoing
+    # Acting on proposals
 
-    async def _watch(self) -> None:
+    async def run(self) -> None:
+        """Exchange and execute proposals until cancelled."""
+        self._ctx.documents.register(self)
         while True:
             self._wakeup = trio.Event()
             try:
@@ -371,6 +382,7 @@ class ProposalService:
         for id_ in pool.expired_ids(self._ctx.view, self._ctx.clock()):
             await trio.to_thread.run_sync(self._document_store.remove, id_)
             pool.remove(id_)
+        self._list_signatures()
 
     async def _advance_proposal(self, id_: str) -> None:
         entry = self._pool.tracked.get(id_)
@@ -381,24 +393,10 @@ class ProposalService:
             self._ctx.activity.wake()
             description = describe_ballot_or_invitation(entry.document, self._ctx.manifest.min_stake)
             self._ctx.emit("proposal", self._ctx.view.round, id=id_, proposal=description)
-        await self._gossip_own_signatures(entry)
         if isinstance(entry.document, Ballot):
             await self._execute_ballot(id_, entry, entry.document)
         else:
             await self._auto_sign_invitation(id_, entry, entry.document)
-
-    async def _gossip_own_signatures(self, entry: TrackedProposal) -> None:
-        """Gossip this member's ECDSA signatures on a proposal, if they are due to be sent.
-
-        A gossip message carries only what its author signed. Signatures by contract wallets are exchanged as files.
-        """
-        proposal = entry.document
-        interval = IDLE_SIGNATURE_RESEND_INTERVAL if self._ctx.activity.is_idle else SIGNATURE_RESEND_INTERVAL
-        for signature, signer in zip(proposal.signatures, self._pool.signers(proposal), strict=True):
-            due = entry.sent_at.get(signature, -math.inf) + timeouts.adapt(interval)
-            if signer == self._pool.me and len(signature) == ECDSA_SIGNATURE_BYTES and trio.current_time() >= due:
-                entry.sent_at[signature] = trio.current_time()
-                await self._ctx.host.publish(self._topic, encode_invitation_or_vote(proposal.body, signature))
 
     async def _auto_sign_invitation(self, id_: str, entry: TrackedProposal, invitation: Invitation) -> None:
         """Co-sign another founder's invitation if the local setting `sign_invitations` allows it."""
@@ -417,7 +415,7 @@ class ProposalService:
         entry.checked_signatures = len(invitation.signatures)
         if all(status is Status.BARRED for status in statuses):  # An expelled founder cannot invite anyone.
             return
-        await self.add(invitation.signed(ctx.site.key, ctx.domain))
+        await self.submit(invitation.signed(ctx.site.key, ctx.domain))
         _log.warning(
             "Automatically signed invitation %s from another founder, as allowed by the `sign_invitations` "
             "setting in swarm.toml: %s",

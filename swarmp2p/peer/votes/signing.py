@@ -50,7 +50,7 @@ class ProposalSigner:
             )
         ]
         for ballot in signed:
-            await self._proposals.add(ballot)
+            await self._proposals.submit(ballot)
         return signed[0]
 
     async def invite(self, invitee: Address | str, max_weight: int, days: float) -> Invitation:
@@ -60,7 +60,7 @@ class ProposalSigner:
         member = await ctx.contract.member(address)
         invitation = new_invitation(ctx.manifest, member, max_weight=max_weight, days=days, now=ctx.clock())
         invitation = invitation.signed(ctx.site.key, ctx.domain)
-        await self._proposals.add(invitation)
+        await self._proposals.submit(invitation)
         return invitation
 
     async def sign(self, id_: str) -> Ballot | Invitation:
@@ -71,7 +71,7 @@ class ProposalSigner:
                 "Pass one of the IDs returned by proposals(), which lists the pending proposals.",
             )
         self.require_owner("sign")
-        return await self._proposals.add(proposal.signed(self._ctx.site.key, self._ctx.domain))
+        return await self._proposals.submit(proposal.signed(self._ctx.site.key, self._ctx.domain))
 
     def require_owner(self, operation: str) -> None:
         """Raise `ConfigError` if this peer's key only trains, while a separate owner account decides."""

@@ -347,7 +347,7 @@ async def test_reopened_swarm_is_evaluated_again(tmp_path: Path) -> None:
                     await peer.wait_for_round(99)
                 before = tables(swarm, "alice")["bob"]
                 ballot = await alice.propose(VoteKind.REOPEN, arg=3)
-                await bob._participation.main_loop.proposals.add(
+                await bob._participation.main_loop.proposals.submit(
                     ballot.signed(bob.context.site.key, bob.context.domain)
                 )
                 for peer in (alice, bob):

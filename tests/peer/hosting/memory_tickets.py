@@ -45,3 +45,4 @@ def answer_tickets_in_memory(patch, reaches_founder):
     patch.setattr(joining, "TicketClient", Client)
     patch.setattr(founder_contact, "TicketClient", Client)
     patch.setattr(SwarmPeer, "_format_ticket", format_with_an_address)
+    patch.setattr("swarmp2p.peer.documents.POLL_INTERVAL", 1)  # Orders must reach a member when it connects.

@@ -19,7 +19,6 @@ pytestmark = pytest.mark.integration
 
 async def test_node_broadcasts_its_owners_signature(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposals, "PROPOSAL_DIRECTORY_POLL_INTERVAL", 0.1)
-    monkeypatch.setattr(proposals, "SIGNATURE_RESEND_INTERVAL", 0.5)
 
     async def test(members: Members) -> None:
         swarm, owner, node = members.swarm, members.swarm.keys["bob"], Key.from_seed("node of bob")

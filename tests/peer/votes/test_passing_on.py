@@ -1,4 +1,4 @@
-"""Votes and invitations during training: proposals spread by gossip and execute with enough signatures."""
+"""Votes and invitations during training: proposals spread as documents and execute with enough signatures."""
 
 import time
 from dataclasses import replace
@@ -17,12 +17,12 @@ from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.errors import BallotRefused, WrongChain
 from swarmp2p.core.messages import Vote
 from swarmp2p.core.types import NO_ADDRESS, Phase, Status, StopReason, VoteKind
-from swarmp2p.dataplane.network.interface import topic_name
 from swarmp2p.dataplane.network.messages import encode_invitation_or_vote
 from swarmp2p.peer.votes import proposals as papers_module
 from swarmp2p.peer.votes.proposals import MAX_PROPOSALS_PER_MEMBER
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from tests.long_runs import long_cases
+from tests.peer.documents_support import push
 from tests.peer.memory_swarm_support import NAMES
 from tests.peer.votes.passing_on_support import ROUNDS, Members, with_members
 from tests.peer.votes.proposals_support import another_signature
@@ -156,7 +156,7 @@ async def test_founders_automatically_cosign_only_eligible_invitations(tmp_path:
         )
         of_a_member = replace(expelled, body=replace(invite, expires=now + 1), signatures=())
         for paper in (expelled, of_a_member.signed(swarm.keys["dave"], swarm.chain.domain)):
-            await bob._participation.main_loop.proposals.add(paper)
+            await bob._participation.main_loop.proposals.submit(paper)
         heavy = await alice.invite(b"\2" * 20, max_weight=11)
         await members.until(lambda: ballot_or_invitation_id(heavy) in bob.proposals())
         light = await alice.invite(b"\3" * 20, max_weight=10)
@@ -212,12 +212,13 @@ async def test_proposal_flooding_does_not_prevent_expulsion(tmp_path: Path) -> N
 
     async def test(members: Members) -> None:
         swarm, dave = members.swarm, members.swarm.keys["dave"]
-        topic = topic_name(swarm.manifest.chain_id, swarm.manifest.contract, "decisions")
         host, domain, far = swarm.network.hosts[dave.address], swarm.chain.domain, int(time.time()) + 1000
 
         async def publish_vote(vote: Vote, nonce: int) -> None:
             digest = signing_digest(vote, domain, keccak256)
-            await host.publish(topic, encode_invitation_or_vote(vote, another_signature(dave, digest, nonce)))
+            data = encode_invitation_or_vote(vote, another_signature(dave, digest, nonce))
+            for name in ("alice", "bob", "carol"):
+                await push(host, swarm.keys[name].address, "proposals", data)
             await trio.sleep(0.002)
 
         with members.training_paused():
@@ -248,7 +249,6 @@ async def test_vote_executes_after_temporary_disk_and_chain_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(papers_module, "PROPOSAL_DIRECTORY_POLL_INTERVAL", 0.1)
-    monkeypatch.setattr(papers_module, "SIGNATURE_RESEND_INTERVAL", 0.5)
     papers, add, execute = (
         BallotAndInvitationStore.documents,
         BallotAndInvitationStore.add,
@@ -303,7 +303,7 @@ async def test_rollback_to_a_deleted_model_is_not_executed(tmp_path: Path, caplo
         for key in swarm.keys.values():
             ballot = ballot.signed(key, swarm.chain.domain)
         ballots = model.ballot
-        await alice._participation.main_loop.proposals.add(ballot)
+        await alice._participation.main_loop.proposals.submit(ballot)
         await members.until(lambda: "was approved, but this peer does not have the model of round 1" in caplog.text)
         merged = model.merged_rounds
         await members.until(lambda: model.merged_rounds > merged + 1)

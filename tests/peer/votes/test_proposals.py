@@ -99,7 +99,7 @@ async def test_flooding_member_evicts_only_its_own_proposals(tmp_path: Path) -> 
     store = BallotAndInvitationStore(tmp_path)
     good = ballot(0, ALICE)
     assert await offer(service, ALICE, good)
-    own = await service.add(ballot(100, MALLORY, ME))
+    own = await service.submit(ballot(100, MALLORY, ME))
     flood = [ballot(number, MALLORY) for number in range(1, 20)]
     for proposal in flood:
         assert await offer(service, MALLORY, proposal)
