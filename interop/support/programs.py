@@ -13,7 +13,6 @@ from pathlib import Path
 from swarmp2p.control.devchain.anvil import find_anvil
 from swarmp2p.control.validator.program import find_program
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.sandbox.bubblewrap import sandbox_unavailable_reason
 
 ROOT = Path(__file__).resolve().parents[2]
 NODE = shutil.which("node")
@@ -61,6 +60,12 @@ def namespaces_unavailable_reason():
             "Allow user namespaces, or run it as root.",
         )
     return None
+
+
+def sandbox_unavailable_reason() -> str | None:
+    from swarmp2p.sandbox import bubblewrap  # The tests of a peer run without the applications.
+
+    return bubblewrap.sandbox_unavailable_reason()
 
 
 SYSTEM_FEATURES = {"namespaces": namespaces_unavailable_reason, "sandbox": sandbox_unavailable_reason}
