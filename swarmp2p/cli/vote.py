@@ -54,8 +54,8 @@ def vote_command() -> None:
 
     One member proposes a decision, and others sign it. To pass, a proposal needs signatures from more than half of the
     voters, and the signers must outnumber the colluding members that the swarm tolerates. The voters are the active
-    members, plus those that became inactive by missing a round. Anyone can submit a passed proposal to the swarm's
-    contract.
+    members, plus those that are idle only because a merge excluded their update. Anyone can submit a passed proposal
+    to the swarm's contract.
 
     If your peer is running, it forwards proposals and signatures to other members, and executes proposals that have
     passed. You can also exchange the ballot files manually. If several members propose the same decision, their
