@@ -56,6 +56,9 @@ bench-validators: $(VENV) $(VALIDATOR) ## Measure 1,000 rounds and ten idle minu
 bench-devices: $(VENV) ## Measure five devices with a round every five minutes, in about 24 minutes; needs root (has bounds)
 	$(BIN)/python -m interop.acceptance.embedding.device_costs $(ARGS)
 
+bench-messages: $(VENV) ## Count the members' messages in rounds and in pauses on virtual time, in about a minute
+	$(BIN)/python -m benchmarks.speed.messages $(ARGS)
+
 bench-lost-site: $(VENV) $(VALIDATOR) ## Measure the rounds after one of five sites is killed; needs root (has bounds)
 	@tools/system-packages bubblewrap
 	@tools/system-packages network

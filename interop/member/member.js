@@ -5,7 +5,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { computeAddress, hexlify } from 'ethers'
 import { Refusal } from './founder.js'
 import { readValues, withValues } from './merge.js'
-import { decodeHint, decodeObjection, encodeHint, encodeTrainOnlyCapacity } from './messages.js'
+import { decodeFinalModel, decodeObjection, encodeFinalModel, encodeTrainOnlyCapacity } from './messages.js'
 import { SealedRound, contains } from './round.js'
 
 const COLLECTING = 0n
@@ -64,8 +64,8 @@ export class TrainingMember {
   /** @type {SealedRound | null} */
   #sealedRound = null
   #roundNumber = 0n
-  /** @type {Map<string, number | null>} The round that each member has last named on the topic `finished`. */
-  #finished = new Map()
+  /** @type {Map<string, string>} The final model that each member has named in its status. */
+  #finalModels = new Map()
 
   /**
    * @param {import('./joining.js').Membership} membership
@@ -83,7 +83,10 @@ export class TrainingMember {
       const objection = decodeObjection(membership.domain, author, message)
       if (objection !== null) this.#sealedRound?.receive(author, objection)
     })
-    network.subscribe('finished', (key, message) => this.#finished.set(computeAddress(hexlify(key)), decodeHint(message)))
+    network.subscribe('status', (key, message) => {
+      const digest = decodeFinalModel(message)
+      if (digest !== null) this.#finalModels.set(computeAddress(hexlify(key)), digest)
+    })
   }
 
   /** Take part until the swarm has stopped, and return the final model. */
@@ -95,7 +98,7 @@ export class TrainingMember {
         this.#roundNumber = view.round
         this.#store.prune([view.head, view.best, me.digest])
       }
-      if (!this.#task.merges) await this.#network.publish('capacity', encodeTrainOnlyCapacity(Number(view.round)))
+      if (!this.#task.merges) await this.#network.publish('status', encodeTrainOnlyCapacity(Number(view.round)))
       if (me.status === IDLE) await (await this.#membership.contract.ready()).wait()
       if (view.phase === COLLECTING) {
         if (!contains(view.submitted, me)) await this.#train(view)
@@ -110,10 +113,10 @@ export class TrainingMember {
     const deadline = performance.now() + LINGER_MS
     let { view } = await this.#readState()
     const lacksFinalModel = (/** @type {Member} */ member) => {
-      return !contains(view.reported, member) && this.#finished.get(member.account) !== Number(view.round) + 1
+      return !contains(view.reported, member) && this.#finalModels.get(member.account) !== view.head
     }
     do {
-      await this.#network.publish('finished', encodeHint(Number(view.round) + 1))
+      await this.#network.publish('status', encodeFinalModel(Number(view.round), view.head))
       await sleep(POLL_INTERVAL_MS)
       // The founder, and its chain, may exit first.
       view = await this.#readState().then(state => state.view, () => view)

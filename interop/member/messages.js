@@ -1,6 +1,7 @@
 // @ts-check
 // Messages, as "Messages" in docs/reference/protocol/network.md and section 7 of the specification define them.
 
+import { randomInt } from 'node:crypto'
 import { decode, encode } from 'cborg'
 import { TypedDataEncoder, getBytes, hexlify, toBeArray } from 'ethers'
 import { hashAttestation, recoverSigner } from '../observer/attestations.js'
@@ -92,30 +93,45 @@ export function decodeObjection (domain, author, message) {
   }
 }
 
-/** @param {number} round */
-export function encodeHint (round) {
-  return encode(['hint', round, new Uint8Array(32)])
+const RUN = randomInt(2 ** 32)
+let serial = 0
+
+/**
+ * @param {number} round
+ * @param {unknown[]} part
+ */
+function encodeStatus (round, part) {
+  return encode(['status', RUN, ++serial, round, part])
 }
 
 /**
- * Return the round of a hint, or null for any other message.
- * @param {Uint8Array} message
- * @returns {number | null}
+ * Return the status that this member has the final model.
+ * @param {number} round
+ * @param {string} digest
  */
-export function decodeHint (message) {
+export function encodeFinalModel (round, digest) {
+  return encodeStatus(round, ['final', getBytes(digest)])
+}
+
+/**
+ * Return the digest of the final model that a status names, or null for any other message.
+ * @param {Uint8Array} message
+ * @returns {string | null}
+ */
+export function decodeFinalModel (message) {
   try {
-    const [kind, round] = decode(message, STRICT_CBOR)
-    return kind === 'hint' && Number.isInteger(round) ? round : null
+    const [kind, , , , ...parts] = decode(message, STRICT_CBOR)
+    return kind === 'status' ? hexlify(parts.find((/** @type {unknown[]} */ [name]) => name === 'final')[1]) : null
   } catch {
     return null
   }
 }
 
 /**
- * Return the announcement that this member only trains.
+ * Return the status that this member only trains.
  * @param {number} round
  */
 export function encodeTrainOnlyCapacity (round) {
   const capacity = [0, 0, 0, 0]
-  return encode(['capacity', round, capacity, capacity])
+  return encodeStatus(round, ['capacity', round, capacity, capacity])
 }

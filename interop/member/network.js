@@ -13,7 +13,7 @@ import { createLibp2p } from 'libp2p'
 import { fetchModel } from '../observer/models.js'
 import { connect, wrapStream } from '../observer/network.js'
 
-const TOPICS = ['round', 'capacity', 'finished']
+const TOPICS = ['round', 'status']
 
 /** @param {string} secret */
 function createNode (secret) {

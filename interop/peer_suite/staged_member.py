@@ -6,6 +6,7 @@ This is the only module of the suite that reaches into a peer's private attribut
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, NoReturn
+from unittest.mock import AsyncMock
 
 import trio
 
@@ -95,7 +96,7 @@ class StagedMember:
 
     def disable_prefetching(self) -> None:
         """Download no update before its round is sealed."""
-        self._driver._prefetcher.run = trio.sleep_forever  # type: ignore[method-assign]
+        self._driver._prefetcher._prefetch_update = AsyncMock()  # type: ignore[method-assign]
 
     def drop_direct_messages(self) -> None:
         """Close each connection on which a message arrives, and ask nobody for messages, so that only gossip works."""

@@ -1,7 +1,7 @@
 """What members announce about their links, from which each derives the merge plan (docs/reference/protocol.md, section 5)."""
 
 import math
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from swarmp2p.core.types import Bitmap
 
@@ -52,8 +52,6 @@ class PlanAdvice:
     poor: Bitmap
     hub: int | None = None
     """The coordinator's own index, if it forwards every update and merges every slice."""
-    serial: int = field(default=0, compare=False)
-    """A number that is higher for later advice in the same round."""
 
 
 def may_replace(known: CapacityAnnouncement | None, new: CapacityAnnouncement, round_: int, *, is_sealed: bool) -> bool:

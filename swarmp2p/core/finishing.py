@@ -4,9 +4,10 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.member_status import MemberStatus
 from swarmp2p.core.presence import has_left
 from swarmp2p.core.round_rules import count_awaited_members, count_consecutive_missed_rounds, is_majority
-from swarmp2p.core.types import Address, Bitmap, Phase, StopReason, bitmap_of
+from swarmp2p.core.types import Address, Bitmap, Phase, StopReason, ValidationReportFlag, bitmap_of
 
 
 def may_stop(view: View, config: Config) -> bool:
@@ -88,3 +89,24 @@ def can_peers_pass_vote(view: View, config: Config) -> bool:
     """Return whether enough voters run their peer with their owner's key for a vote to pass without any person."""
     signers = sum(1 for member in view.members if view.voters >> member.index & 1 and member.owner == member.address)
     return signers >= config.min_decision_signatures and is_majority(signers, view.voters.bit_count())
+
+
+def own_status(view: View, store: LocalState, config: Config) -> MemberStatus:
+    """Return the parts of this member's status that follow from its local state: whether it is ready, or at its end."""
+    is_finished = False
+    final_model = None
+    if view.phase is not Phase.STOPPED:
+        has_said_so = store.finished_rounds.get(store.me) == view.round
+        has_ended_it = store.me in members_that_end_training(view, store)
+        is_finished = has_said_so or has_ended_it or has_finished_training(view, store, config)
+    elif store.applied == view.head:
+        report = store.report
+        if report is None or report.head != view.head or not report.flags & ValidationReportFlag.HAS_REPORT:
+            final_model = view.head
+    return MemberStatus(
+        view.round,
+        is_ready=store.ready_rounds.get(store.me) == view.round,
+        is_finished=is_finished,
+        end_request=store.end_requests.get(store.me) if is_finished or final_model else None,
+        final_model=final_model,
+    )

@@ -1,11 +1,12 @@
 """A peer's in-memory protocol state, which is the second argument of `decide_peer_actions`.
 
-`core.peer_action_outcomes` writes the results of actions here, and `decide_peer_actions` only reads. Everything that
-must survive a crash is in the journal instead: the peer's signatures, its update and its validation reports
+Only `core.facts.step` and the functions of `core.peer_action_outcomes` change it. Everything that must survive a crash is
+in the journal instead: the peer's signatures, its update and its validation reports
 (docs/reference/protocol.md, section 10).
 """
 
 import math
+from collections import Counter
 from dataclasses import dataclass, field
 from itertools import chain, zip_longest
 from typing import Any
@@ -14,8 +15,10 @@ from swarmp2p.core.actions import SendReport, SendUpdate
 from swarmp2p.core.best_model import ScoreComparison
 from swarmp2p.core.capacity import CapacityAnnouncement, PlanAdvice
 from swarmp2p.core.chain_view import Member, View, find_member_by_index
+from swarmp2p.core.contributions import RoleNotice
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.mask_groups import SecureAggregationGroup, groups_with_all_members_present
+from swarmp2p.core.member_status import StatusHistory
 from swarmp2p.core.messages import Attestation, Claim, Objection, RoundMessage, Signed
 from swarmp2p.core.progress import WaitRecord
 from swarmp2p.core.types import (
@@ -328,15 +331,17 @@ class LocalState:
     draft: WeightsAwaitingMasking | None = None
     """The weights from which the next masked update is made, if the swarm uses secure aggregation."""
     report: ModelValidationReport | None = None
-    """The validation result, with this member's own finding. `model_votes.cast_vote` makes the vote from it."""
+    """The validation result, with this member's own finding. `cast_vote` makes the vote from it."""
     round: RoundMergeState | None = None
     started_at: float = 0.0
     """The time on the peer's monotonic clock at which this process started."""
     unix_offset: float = 0.0
     """The offset that converts the peer's monotonic clock to Unix time, in which the contract's deadlines are given."""
     stop_seen_at: float | None = None
-    final_head_holders: tuple[Digest, Bitmap] | None = None
-    """The final head, and the members that announced after the stop that they have it and will not report on it."""
+    statuses: dict[Address, StatusHistory] = field(default_factory=dict)
+    """Each member's latest status, including this member's. Several of the fields below are derived from them."""
+    final_models: dict[Address, Digest] = field(default_factory=dict)
+    """The final head that each member has, if it will not report on it."""
     last_served_at: float = -math.inf
     """The time on the peer's monotonic clock at which another peer last downloaded content from it."""
     offline: frozenset[Address] = frozenset()
@@ -358,7 +363,10 @@ class LocalState:
     """False if this member has no learner, or its site has not approved the current round."""
     submission: PendingSubmission | None = None
     finished_rounds: dict[Address, int] = field(default_factory=dict)
-    """The latest round for which each member, including this one, has announced that it has finished training."""
+    """The latest round for which each member, including this one, has announced that it has finished training.
+
+    It is 0 if the member has withdrawn that.
+    """
     end_requests: dict[Address, int] = field(default_factory=dict)
     """The ballot number at which each member whose training loop has ended has last asked to end the training."""
     end_requests_needed: int | None = None
@@ -387,6 +395,8 @@ class LocalState:
     """Why this member has too few rows to send an update, with a hint, or "" if it has enough."""
     has_unit_weight: bool = False
     """Whether the other members should be told that this one has the weight 1."""
+    roles: dict[Address, RoleNotice] = field(default_factory=dict)
+    """Each owner's latest statement on why it does not train normally. It is only for display."""
     role_senders: set[Address] = field(default_factory=set)
     """The owners of the other members that have announced an update with a role notice."""
     comparisons: dict[Address, ScoreComparison] = field(default_factory=dict)
@@ -401,6 +411,10 @@ class LocalState:
     """Whether the others' comparisons can change this member's vote on the head."""
     capacities: dict[Address, CapacityAnnouncement] = field(default_factory=dict)
     """Each member's latest announcement of its capacity, including this member's."""
+    reports: dict[Address, CapacityAnnouncement] = field(default_factory=dict)
+    """The latest capacities that members have reported to this one as their coordinator."""
+    plan_changes: dict[int, Counter[Address | None]] = field(default_factory=dict)
+    """For the current round, how often each member has changed its report, and under None the coordinator its advice."""
     advice: PlanAdvice | None = None
     """The coordinator's latest advice on the merge plan."""
     last_denial: tuple[int, int, int] | None = None

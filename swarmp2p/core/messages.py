@@ -147,12 +147,8 @@ class Receipt:
 class Hint:
     """An unsigned notification that only makes other members check for news sooner, and proves nothing.
 
-    Its meaning depends on the topic on which it is published:
-
-    * `round`: A transaction has changed the contract's state.
-    * `updates`: The sender is about to submit this update, which can already be fetched.
-    * `finished`: The sender has stopped training, so its contribution to this round is untrained. For the round after
-      the last one, the sender has the final model and will not report on it.
+    With a `digest`, the sender is about to submit that update, which can already be fetched. Without one, a transaction has
+    changed the contract's state.
     """
 
     round: int

@@ -2,13 +2,13 @@
 
 from dataclasses import replace
 
-from swarmp2p.core.best_model import ScoreComparison, VotingRule, needs_more_gains, select_score_senders
+from swarmp2p.core.best_model import ScoreComparison, needs_more_gains, select_score_senders
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
 from swarmp2p.core.gain_sums import add_summands
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.round_rules import is_majority
-from swarmp2p.core.types import Address, Bitmap, Phase, ValidationReportFlag
+from swarmp2p.core.types import Address, Bitmap, Phase
 
 
 def is_current_comparison(view: View, comparison: ScoreComparison) -> bool:
@@ -109,32 +109,6 @@ def is_vote_open(view: View, store: LocalState) -> bool:
     """Return whether this member has compared the head with the best model, and the swarm has yet to decide."""
     is_unjudged = view.judged_round != view.head_round or (store.votes_on_initial_model and not view.merged_rounds)
     return is_unjudged and _find_usable(view, store, view.member(store.me), view.head_round) is not None
-
-
-def cast_vote(view: View, store: LocalState, rule: VotingRule, flags: ValidationReportFlag) -> ValidationReportFlag:
-    """Return the `flags` of this member's report on the head with its final vote, and remember a denial.
-
-    Members that are still awaited are not awaited again until they send another comparison.
-    """
-    known = usable_comparisons(view, store)
-    if not flags & ValidationReportFlag.HAS_REPORT:
-        return flags
-    store.is_new_to_vote = False
-    if store.me not in known:
-        return flags
-    if (total := find_sum_of_gains(view, store)) is not None:
-        return flags | ValidationReportFlag.IMPROVED if total > 0 else flags & ~ValidationReportFlag.IMPROVED
-    if not rule.is_strict:
-        # The member with the most data is often the slowest to validate. Without its comparison of the previous model as
-        # an estimate, the quicker members would decide alone in every round.
-        known = usable_comparisons(view, store, view.judged_round) | known
-    for address in awaited_comparisons(view, store):
-        del store.comparisons[address]
-    has_blocked = store.last_denial == (view.judged_round, view.best_round, view.stale)
-    if rule.vote(store.me, known, has_blocked=has_blocked):
-        return flags | ValidationReportFlag.IMPROVED
-    store.last_denial = (view.head_round, view.best_round, view.stale)
-    return flags & ~ValidationReportFlag.IMPROVED
 
 
 def usable_comparisons(view: View, store: LocalState, round_: int | None = None) -> dict[Address, ScoreComparison]:

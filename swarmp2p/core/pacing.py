@@ -41,8 +41,8 @@ def ready_members(view: View, store: LocalState) -> Bitmap:
 
 def holders_of_final_model(view: View, store: LocalState) -> Bitmap:
     """Return the members that have reported on a stopped swarm's last model, or have said that they have it."""
-    confirmed_head, holders = store.final_head_holders or (view.head, 0)
-    return view.reported | (holders if confirmed_head == view.head else 0)
+    holders = (member.index for member in view.members if store.final_models.get(member.address) == view.head)
+    return view.reported | bitmap_of(holders)
 
 
 def current_stage(view: View) -> tuple[int, bool]:
@@ -67,11 +67,10 @@ def own_work_phase(view: View, store: LocalState) -> WorkPhase:
 
 
 def record_progress(store: LocalState, author: Address, notice: Progress, now: float) -> None:
-    """Store another member's notice. It also replaces a lost `ready` hint, and withdraws one from before a restart."""
+    """Store another member's report of its work, which also says whether it is ready."""
     store.wait.notices[author] = notice
     store.wait.received_at[author] = now
-    if notice.round >= store.ready_rounds.get(author, 0):
-        store.ready_rounds[author] = notice.round if notice.phase is WorkPhase.READY else 0
+    store.ready_rounds[author] = notice.round if notice.phase is WorkPhase.READY else 0
 
 
 def _reports_work(view: View, store: LocalState, member: Member, now: float) -> bool:

@@ -1,23 +1,31 @@
 """Functions that record the outcomes of actions in a peer's local state.
 
-The real peer and the simulated peer both call these functions as their actions produce results. The local state is also
-changed by `update_state_from_contract`, for facts that follow from the contract's state, and by `RoundMergeState.add`,
-for messages.
+The real peer and the simulated peer both call these functions as their actions produce results. Everything else enters the
+local state through `core.facts.step`.
 """
 
-from swarmp2p.core.actions import Merge
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from swarmp2p.core.actions import Action, Hold, Merge, SendReport, SendUpdate
+from swarmp2p.core.best_model import MaskedGain, ScoreComparison, VotingRule
+from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
+from swarmp2p.core.contributions import RoleNotice
 from swarmp2p.core.local_state import (
     LocalState,
     ModelValidationReport,
+    PendingSubmission,
     PublishedModelUpdate,
     RoundMergeState,
     WeightsAwaitingMasking,
 )
 from swarmp2p.core.local_state_updates import model_slice_digest_with_quorum
 from swarmp2p.core.mask_groups import groups_with_all_members_present, members_blamed_for_invalid_sum
+from swarmp2p.core.messages import Signed
+from swarmp2p.core.model_votes import awaited_comparisons, find_sum_of_gains, usable_comparisons
 from swarmp2p.core.pacing import clear_aggregation_backoff, failover_timer_start, record_others_aggregated_first
-from swarmp2p.core.types import Bitmap, Digest, UpdateObjectionReason, bitmap_of
+from swarmp2p.core.types import Address, Bitmap, Digest, UpdateObjectionReason, ValidationReportFlag, bitmap_of
 
 # The learner
 
@@ -48,7 +56,119 @@ def record_learner_weights_unusable(store: LocalState) -> None:
     store.applied = store.loaded = None
 
 
+def record_restored_state(
+    store: LocalState, update: PublishedModelUpdate | None, report: ModelValidationReport | None, held: Iterable[Digest]
+) -> None:
+    """Record the update, the validation report and the verified files that an earlier run has left."""
+    store.update = update
+    store.report = report
+    store.held.update(held)
+
+
+def record_restored_roles(store: LocalState, roles: Mapping[Address, RoleNotice]) -> None:
+    store.roles.update(roles)
+
+
+# Training
+
+
+def record_sitting_out(store: LocalState, until: float | None) -> None:
+    """Record when to look for new data again, or with None that the learner has some."""
+    store.sits_out_until = until
+
+
+def record_lack_of_rows(store: LocalState, reason: str) -> None:
+    """Record why this member has too few rows to send an update, or with "" that it has enough."""
+    store.sit_out_reason = reason
+
+
+def record_weight(store: LocalState, weight: int) -> None:
+    """Record the weight of the data on which the learner has trained."""
+    store.weight = weight
+
+
+def record_unit_weight(store: LocalState) -> None:
+    """Record that this member holds back an update with the weight 1 until it knows the others' weights."""
+    store.has_unit_weight = True
+
+
+def record_end_request(view: View, store: LocalState) -> None:
+    """Record that this member asks to end the training, because the model forgets its data."""
+    store.end_requests[store.me] = view.ballot
+
+
+def record_final_model_announced(store: LocalState, head: Digest) -> None:
+    """Record that the others have had time to hear that this member has the final model."""
+    store.final_models[store.me] = head
+
+
+# The vote on a model
+
+
+def record_own_comparison(
+    store: LocalState, comparison: ScoreComparison, *, needs_scores: bool, timeout: float
+) -> None:
+    """Record what this member discloses of its score, and whether its vote waits `timeout` seconds for the others'."""
+    store.comparisons[store.me] = comparison
+    store.needs_scores = needs_scores
+    store.wait.score_timeout = timeout
+
+
+def record_masked_gain(store: LocalState, masked: MaskedGain | None) -> None:
+    """Add the masked gain to this member's comparison. With None, withdraw its key instead, so that nobody waits."""
+    own = store.comparisons[store.me]
+    store.comparisons[store.me] = replace(own, masked=masked) if masked else replace(own, mask_key=b"")
+
+
+def cast_vote(view: View, store: LocalState, rule: VotingRule, flags: ValidationReportFlag) -> ValidationReportFlag:
+    """Return the `flags` of this member's report on the head with its final vote, and remember a denial.
+
+    Members that are still awaited are not awaited again until they send another comparison.
+    """
+    known = usable_comparisons(view, store)
+    if not flags & ValidationReportFlag.HAS_REPORT:
+        return flags
+    store.is_new_to_vote = False
+    if store.me not in known:
+        return flags
+    if (total := find_sum_of_gains(view, store)) is not None:
+        return flags | ValidationReportFlag.IMPROVED if total > 0 else flags & ~ValidationReportFlag.IMPROVED
+    if not rule.is_strict:
+        # The member with the most data is often the slowest to validate. Without its comparison of the previous model as
+        # an estimate, the quicker members would decide alone in every round.
+        known = usable_comparisons(view, store, view.judged_round) | known
+    for address in awaited_comparisons(view, store):
+        del store.comparisons[address]
+    has_blocked = store.last_denial == (view.judged_round, view.best_round, view.stale)
+    if rule.vote(store.me, known, has_blocked=has_blocked):
+        return flags | ValidationReportFlag.IMPROVED
+    store.last_denial = (view.head_round, view.best_round, view.stale)
+    return flags & ~ValidationReportFlag.IMPROVED
+
+
 # This member's update
+
+
+def record_submission(actions: Iterable[Action], view: View, store: LocalState, now: float) -> bool:
+    """Remember the submission among the decided `actions`, and return whether it is a new one."""
+    decided = next((each for each in actions if isinstance(each, SendUpdate | SendReport | Hold)), None)
+    if decided is None:
+        store.submission = None
+        return False
+    action = decided.action if isinstance(decided, Hold) else decided
+    earlier = store.submission
+    pending = earlier if earlier is not None and earlier.action == action else PendingSubmission(action)
+    pending.hold = decided.wait if isinstance(decided, Hold) else None
+    if pending.hold is not None:
+        pending.held_since.setdefault(pending.hold.reason, now)
+    if isinstance(action, SendUpdate) and store.max_submission_delay and not view.closed:
+        store.ready_rounds[store.me] = view.round
+    store.submission = pending
+    return pending is not earlier
+
+
+def record_masking_partners(store: LocalState, partners: Iterable[Address]) -> None:
+    store.masking_partners = frozenset(partners)
 
 
 def record_unmasked_trained_weights(store: LocalState, draft: WeightsAwaitingMasking | None) -> None:
@@ -91,6 +211,11 @@ def record_garbage_collected(store: LocalState, kept: frozenset[Digest]) -> None
 
 
 # A sealed round. Outcomes that are recorded after the store has moved to the next round are never read.
+
+
+def record_own_message(current: RoundMergeState, message: Signed) -> None:
+    """Record a message that this member has signed, in this run or in an earlier one."""
+    current.add(message, own=True)
 
 
 def record_update_chunk_hashes(current: RoundMergeState, member: int) -> None:

@@ -39,6 +39,7 @@ from swarmp2p.peer.state.clock import ChainCorrectedClock
 from swarmp2p.peer.state.downloads import Downloads
 from swarmp2p.peer.state.experiment import Experiment, number_recent_round
 from swarmp2p.peer.state.hooks import PeerHooks
+from swarmp2p.peer.state.jobs import Jobs
 from swarmp2p.peer.state.kept_files import KeptFiles
 from swarmp2p.peer.state.model_files import ModelCatalog
 from swarmp2p.peer.state.record_progress import RecordProgress
@@ -99,6 +100,8 @@ class Context:
     interval: int
     """The number of batches in the current or most recent training interval."""
     has_served_final_model: bool = False
+    jobs: Jobs = field(default_factory=Jobs)
+    """The starter of short tasks, which run while the main loop does."""
     chain: ChainFacts = field(default_factory=ChainFacts)
     record: RecordProgress = field(default_factory=RecordProgress)
     oversized_updates: OversizedUpdateLog = field(default_factory=OversizedUpdateLog)

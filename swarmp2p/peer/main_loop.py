@@ -25,25 +25,28 @@ from swarmp2p.core.errors import (
     SwarmError,
     WrongChain,
 )
+from swarmp2p.core.facts import SiteConditions
+from swarmp2p.core.finishing import own_status
+from swarmp2p.core.member_status import MemberStatus
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Digest, Phase
 from swarmp2p.peer.chain.chain_watcher import (
     ChainWatcher,
+    HistoryScanner,
     depends_on_founder,
-    keep_verifying_invitations,
     update_network_allowlist,
 )
 from swarmp2p.peer.chain.idling import idle_between_rounds
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
+from swarmp2p.peer.notices.capacity_exchange import CapacityMeter, Coordinator
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.notices.model_announcements import ModelAnnouncer
 from swarmp2p.peer.notices.presence import PresenceMonitor
-from swarmp2p.peer.notices.protocol_numbers import ProtocolMonitor
-from swarmp2p.peer.notices.role_exchange import RoleExchange
+from swarmp2p.peer.notices.protocol_numbers import explain_postponed_update, record_protocols
+from swarmp2p.peer.notices.roles import RoleKeeper
 from swarmp2p.peer.notices.score_exchange import ScoreExchange
 from swarmp2p.peer.notices.size_exchange import SizeExchange
-from swarmp2p.peer.notices.stragglers import StragglerTracker
+from swarmp2p.peer.notices.status_exchange import StatusExchange
 from swarmp2p.peer.record.contribution_tracker import ContributionTracker
 from swarmp2p.peer.record.history_recorder import HistoryRecorder
 from swarmp2p.peer.round.apply import DuringMergeTrainer, GlobalModelLoadedCallback, ModelLoader
@@ -60,12 +63,12 @@ from swarmp2p.peer.round.train import LocalUpdateTrainer
 from swarmp2p.peer.round.transactions import TransactionSender
 from swarmp2p.peer.state.clock import CLOCK_JUMP_THRESHOLD_SECONDS
 from swarmp2p.peer.state.model_files import MergedChunkSourceTracker
+from swarmp2p.peer.state.peer_state import record_fact
 from swarmp2p.peer.status.pace import PaceMonitor
-from swarmp2p.peer.status.round_log import log_round_outcomes
+from swarmp2p.peer.status.round_log import RoundLog
 from swarmp2p.peer.status.work_timer import WorkTimer
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler, update_state_and_decide_actions
 from swarmp2p.peer.transfer.prefetch import ModelSliceStreamer, ModelUpdatePrefetcher
-from swarmp2p.peer.transfer.update_forwarding import forward_updates
 from swarmp2p.peer.votes.completion import TrainingCompletionTracker
 from swarmp2p.peer.votes.proposals import ProposalService
 
@@ -147,13 +150,13 @@ class PeerMainLoop:
         self._delivery = MessageDelivery(ctx)
         self._prefetcher = ModelUpdatePrefetcher(ctx, self._delivery)
         self._slice_streamer = ModelSliceStreamer(ctx)
-        self._messages = messages = RoundMessenger(ctx, self._delivery)
+        self._messages = messages = RoundMessenger(ctx, self._delivery, self._prefetcher.on_update_announced)
         assemblies = MergedChunkSourceTracker(ctx.content, ctx.config)
 
         self.line = line = ModelLine(ctx)
         self._overlap_trainer = DuringMergeTrainer(ctx)
         self._masking = masking = SecureAggregationMasker(ctx, self._prefetcher.announce)
-        self._sizes = SizeExchange(ctx, self._delivery)
+        self._sizes = SizeExchange(ctx, ctx.reachable_members, trains=ctx.site.trains)
         self._training = LocalUpdateTrainer(
             ctx, line, self._overlap_trainer, masking, self._sizes, self._prefetcher.announce
         )
@@ -165,15 +168,25 @@ class PeerMainLoop:
         self._retention = ContentGarbageCollector(ctx, assembler.forget_dropped)
         self.recorder = HistoryRecorder(ctx, self._retention.collect_unpinned_models)
         self.proposals = ProposalService(ctx)
-        self._roles = RoleExchange(ctx, self._delivery, lambda: line.state.guard.is_mostly_limited)
-        self.contributions = ContributionTracker(ctx, self._roles.known)
-        self.completion = TrainingCompletionTracker(ctx, self._delivery, self.proposals, self._roles)
-        self._presence = PresenceMonitor(ctx)
-        self._protocols = ProtocolMonitor(ctx)
-        self._work_timer = WorkTimer(ctx)
-        self._stragglers = StragglerTracker(ctx, self._delivery, self._work_timer)
+        self._roles = RoleKeeper(
+            ctx, ctx.site, ctx.manifest.contract, ctx.unchanged_training, lambda: line.state.guard.is_mostly_limited
+        )
+        self.contributions = ContributionTracker(ctx)
+        self.completion = TrainingCompletionTracker(ctx, self.proposals)
+        self._presence = PresenceMonitor(ctx, ctx.reachable_members)
+        if ctx.tls is not None and ctx.tls.relay.rpc_proxy is not None:
+            ctx.tls.relay.rpc_proxy.explain_postponement = partial(explain_postponed_update, ctx)
+        self._work_timer = WorkTimer(ctx, ctx.site.learner, ctx.fetcher)
         self.pace = PaceMonitor(ctx, self._work_timer)
-        self._capacities = CapacityExchange(ctx, self._delivery)
+        self._capacity = CapacityMeter(ctx)
+        self._coordinator = Coordinator(ctx)
+        self._status = StatusExchange(
+            ctx, self._delivery, ctx.activity, self._describe_status, self._presence.check_work
+        )
+        self._announcer = ModelAnnouncer(ctx, self._delivery)
+        self._receipts = TransferReceiptExchange(ctx, self._delivery)
+        self._history = HistoryScanner(ctx)
+        self._round_log = RoundLog(ctx, ctx.host, self._work_timer, ctx.name_of, ctx.summarize)
         self._scores = ScoreExchange(ctx, self._delivery)
         loader = ModelLoader(
             ctx,
@@ -225,36 +238,25 @@ class PeerMainLoop:
 
     async def run(self) -> None:
         """Run the peer until it is cancelled or hits an error that requires human intervention."""
+        ctx = self._ctx
         await self.recorder.open()
-        self._ctx.store.unix_offset = self._ctx.clock.unix_offset
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(ChainWatcher(self._ctx).run)
-            nursery.start_soon(idle_between_rounds, self._ctx)
+        self._record_site_conditions()
+        async with ctx.jobs.open() as nursery:
+            nursery.start_soon(ChainWatcher(ctx).run)
+            nursery.start_soon(idle_between_rounds, ctx, ctx.activity, ctx.clock, ctx.contract.look)
             nursery.start_soon(self.recorder.run)
-            nursery.start_soon(self.contributions.run)
-            nursery.start_soon(self._roles.run)
-            nursery.start_soon(keep_verifying_invitations, self._ctx)
-            nursery.start_soon(log_round_outcomes, self._ctx, self.current_error, self._work_timer)
-            nursery.start_soon(self._delivery.run)
-            nursery.start_soon(self._messages.run)
             nursery.start_soon(self.proposals.run)
-            nursery.start_soon(self.completion.run)
-            nursery.start_soon(self._stragglers.run)
+            nursery.start_soon(self._messages.run)
+            nursery.start_soon(self._status.run)
             nursery.start_soon(self._scores.run)
-            nursery.start_soon(self._sizes.run)
-            nursery.start_soon(self._capacities.receive)
-            nursery.start_soon(self._capacities.announce)
-            nursery.start_soon(forward_updates, self._ctx)
-            nursery.start_soon(self._prefetcher.run)
-            nursery.start_soon(self._slice_streamer.run)
-            nursery.start_soon(TransferReceiptExchange(self._ctx, self._delivery).run)
-            nursery.start_soon(ModelAnnouncer(self._ctx, self._delivery).run)
+            nursery.start_soon(self._announcer.run)
+            nursery.start_soon(self._receipts.run)
             self.reconciler = TrioActionTaskManager(
                 nursery,
                 self._execute,
-                self._ctx.notify_change,
+                ctx.notify_change,
                 FATAL_ERRORS,
-                self._ctx.monotonic_time,
+                ctx.monotonic_time,
                 self._may_be_restart,
             )
             try:
@@ -263,6 +265,7 @@ class PeerMainLoop:
             finally:
                 self._overlap_trainer.close()
                 self._masking.discard_draft()
+                self._roles.close()
 
     def _may_be_restart(self, error: SwarmError) -> bool:
         """Return whether an error is normal while another member restarts. If that lasts, another warning names it."""
@@ -283,13 +286,10 @@ class PeerMainLoop:
     async def _reconcile_once(self, tasks: TrioActionTaskManager) -> None:
         """Decide on the next actions, start and cancel tasks to match, and wait for a change."""
         ctx = self._ctx
-        observe_after = self._observe()
+        observe_after = self._observe(has_changed=True)
         self.pace.update()
         changed = ctx.next_change_event()
-        ctx.store.unix_offset = ctx.clock.unix_offset
-        ctx.store.last_served_at = ctx.monotonic_time() - ctx.live.idle_time()
-        ctx.store.may_train = ctx.may_train
-        ctx.store.paused_until = ctx.experiment.paused_until
+        self._record_site_conditions()
         if self._load_phase != (ctx.view.round, ctx.view.phase):
             self._load_phase = (ctx.view.round, ctx.view.phase)
             self._load_factor = timeouts.load_factor()
@@ -297,6 +297,7 @@ class PeerMainLoop:
             ctx.settings, self._load_factor, len(ctx.view.members), ctx.config.merge_timeout
         )
         wanted = update_state_and_decide_actions(ctx, self._messages.inbox, settings=settings)
+        self._follow_decision()
         if self._retention.has_large_unpinned_model():
             tasks.allow_repeat(act.Keep)
         next_decision_at = tasks.reconcile(wanted, after_keep=self._retention.actions_awaiting_space())
@@ -305,10 +306,10 @@ class PeerMainLoop:
                 self._on_observed()
                 with trio.move_on_after(max(observe_after, MIN_TIMER_INTERVAL)):
                     return await changed.wait()
-                observe_after = self._observe()
+                observe_after = self._observe(has_changed=False)
 
-    def _observe(self) -> float:
-        """Record the facts that change without an event, send due notices, and return the seconds until the next call."""
+    def _observe(self, *, has_changed: bool) -> float:
+        """Record the facts that change without an event, send a due status, and return the seconds until the next call."""
         ctx = self._ctx
         if abs(ctx.clock.unix_offset - ctx.store.unix_offset) >= CLOCK_JUMP_THRESHOLD_SECONDS:
             # The machine has slept, or its clock was set, so timers have missed their deadlines.
@@ -316,9 +317,47 @@ class PeerMainLoop:
             ctx.activity.wake()
             ctx.notify_change()
         ctx.stored_models.notice_losses()
+        self._round_log.check(self.current_error(), ctx.clock(), may_train=ctx.may_train)
         self._scores.refresh()
-        self._protocols.refresh()
-        return min(self._presence.refresh(), self._stragglers.refresh(), timeouts.scale_for_load(OBSERVATION_INTERVAL))
+        record_protocols(ctx, ctx.releases(), ctx.name_of)
+        delays = [timeouts.scale_for_load(OBSERVATION_INTERVAL), self._presence.check_connections(ctx.site.revoked)]
+        self._work_timer.update(may_train=ctx.may_train)
+        self._presence.check_work()
+        delays.append(self._presence.seconds_until_work_check(is_idle=ctx.activity.is_idle))
+        if has_changed or not ctx.activity.is_idle:
+            delays += [self._capacity.refresh(), self._coordinator.refresh()]
+        delays += [self._status.refresh(), self.completion.refresh()]  # The status reads what all of the above record.
+        if self._roles.has_unsaved:
+            ctx.jobs.request(self._roles.save)
+        return min(delays)
+
+    def _describe_status(self) -> MemberStatus:
+        ctx = self._ctx
+        return replace(
+            own_status(ctx.view, ctx.store, ctx.config),
+            work=self._work_timer.describe(),
+            role=self._roles.describe(),
+            size=self._sizes.describe(),
+            capacity=self._capacity.announced,
+            report=self._capacity.report,
+            advice=self._coordinator.advice,
+        )
+
+    def _record_site_conditions(self) -> None:
+        ctx = self._ctx
+        last_served_at = ctx.monotonic_time() - ctx.live.idle_time()
+        record_fact(
+            ctx, SiteConditions(ctx.clock.unix_offset, last_served_at, ctx.may_train, ctx.experiment.paused_until)
+        )
+
+    def _follow_decision(self) -> None:
+        """Start the work that no action stands for, now that the local state matches the view."""
+        self._prefetcher.refresh()
+        self._slice_streamer.refresh()
+        self._announcer.refresh()
+        self._receipts.refresh()
+        self._history.refresh()
+        self.contributions.refresh()
 
     async def _execute(self, action: act.Action) -> None:
         handler = partial(self._handlers[type(action)], action)

@@ -49,6 +49,7 @@ from swarmp2p.core.errors import (
     WrongChain,
 )
 from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.peer_action_outcomes import record_restored_state
 from swarmp2p.core.progress import VOTE_TO_STOP_TRAINING_TIMEOUT, WaitRecord
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
@@ -397,6 +398,8 @@ async def _enroll_and_create_context(
             weight=_declared_weight(options) or _find_last_weight(view, experiment, layers.contract.account),
             started_at=clock(),
             pace=manifest.every or 0,
+            is_new_to_vote=view.merged_rounds > 0 or experiment.earlier.initial is not None,
+            votes_on_initial_model=experiment.earlier.needs_vote,
             end_requests_needed=count_sites_that_end_training(manifest),
             max_submission_delay=manifest.wait_limit or manifest.grace - manifest.contract_grace,
             wait=WaitRecord(
@@ -570,13 +573,10 @@ async def restore_local_state(context: Context) -> None:
             update = None
         elif position is None and update is None:  # Any stored residual belongs to another swarm.
             CompressionResidualStore(context.site.home.path).discard()
-        if update is not None and content.verify(update.digest):
-            store.update = update
-            store.held.add(update.digest)
-        store.report = journal.report()
-        for digest in (context.view.head, context.view.best, context.config.genesis):
-            if content.verify(digest):
-                store.held.add(digest)
+        if update is not None and not content.verify(update.digest):
+            update = None
+        held = [*filter(content.verify, (context.view.head, context.view.best, context.config.genesis))]
+        record_restored_state(store, update, journal.report(), held if update is None else [update.digest, *held])
         journal.set_retained_files(store.held)
         journal.set_retained_files((), context.manifest.digest)
         shared_model_marker = (

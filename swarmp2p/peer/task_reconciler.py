@@ -13,10 +13,10 @@ from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.fees import FEE_TOO_HIGH_ERROR
 from swarmp2p.core.actions import Action, Announce, Hold, Keep, SendAdvance, SendStop, Sync, Wake
 from swarmp2p.core.config import PeerSettings
-from swarmp2p.core.decisions.holds import record_submission
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
-from swarmp2p.core.local_state_updates import update_state_from_contract
+from swarmp2p.core.facts import Tick, step
 from swarmp2p.core.next_peer_actions import decide_peer_actions
+from swarmp2p.core.peer_action_outcomes import record_submission
 from swarmp2p.core.types import Keccak
 from swarmp2p.peer.round.attestations import RoundMessageInbox
 from swarmp2p.peer.state.peer_state import PeerState
@@ -53,14 +53,14 @@ def update_state_and_decide_actions(
     actions (such as training or merging) that it should run now.
     """
     now = peer.monotonic_time()
-    update_state_from_contract(peer.view, peer.store, peer.config, now)
+    step(peer.view, peer.store, peer.config, Tick(), now)
     if inbox.catch_up():
-        update_state_from_contract(peer.view, peer.store, peer.config, now)
+        step(peer.view, peer.store, peer.config, Tick(), now)
     settings = settings or peer.settings
     actions = decide_peer_actions(peer.view, peer.store, peer.config, settings, now, keccak)
     if record_submission(actions, peer.view, peer.store, now):
         # This member has just become ready. That may allow other actions, and the other members need to hear of it.
-        update_state_from_contract(peer.view, peer.store, peer.config, now)
+        step(peer.view, peer.store, peer.config, Tick(), now)
         actions = decide_peer_actions(peer.view, peer.store, peer.config, settings, now, keccak)
         record_submission(actions, peer.view, peer.store, now)
         peer.notify_change()

@@ -29,7 +29,7 @@ def replay_updates_after_a_rollback(patch):
 def stall_at_the_update_limit(patch):
     """The first limit is fixed, and larger first updates are scaled down, however large the others' are."""
 
-    async def ask_nobody(exchange):
+    async def ask_nobody(*_):
         return OtherUpdates([], is_alone=False)
 
     patch.setattr(SizeExchange, "ask", ask_nobody)

@@ -55,14 +55,14 @@ def test_a_peer_ends_when_all_active_members_have_reported() -> None:
 
 def test_confirming_the_final_model_counts_like_a_report() -> None:
     store = a_store(report=REPORT)
-    store.final_head_holders = HEAD, 0b0100
+    store.final_models = {address(2): HEAD}
     assert not of(Finish, wanted(stopped(reported=0b0011), store))
-    store.final_head_holders = HEAD, 0b1100
+    store.final_models[address(3)] = HEAD
     assert of(Finish, wanted(stopped(reported=0b0011), store))
     store = a_store()
-    store.final_head_holders = HEAD, 0b1111
+    store.final_models = {address(index): HEAD for index in range(4)}
     assert of(Finish, wanted(stopped(reported=0), store))
-    store.final_head_holders = bytes(32), 0b1111
+    store.final_models = dict.fromkeys(store.final_models, bytes(32))
     assert not of(Finish, wanted(stopped(reported=0), store)), "of the head before a vote to reopen"
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from swarmp2p.core.actions import Hold, SendReport, SendUpdate
 from swarmp2p.core.best_model import ScoreComparison
-from swarmp2p.core.decisions.holds import record_submission
 from swarmp2p.core.local_state import ModelValidationReport, WeightsAwaitingMasking
 from swarmp2p.core.pacing import record_progress
+from swarmp2p.core.peer_action_outcomes import record_submission
 from swarmp2p.core.presence import has_left, is_online, record_presence
 from swarmp2p.core.progress import Progress, WaitRecord, WorkPhase
 from swarmp2p.core.types import Status, ValidationReportFlag

@@ -5,13 +5,8 @@ from dataclasses import replace
 import pytest
 
 from swarmp2p.core.best_model import ScoreComparison, VotingRule
-from swarmp2p.core.model_votes import (
-    awaited_comparisons,
-    cast_vote,
-    is_current_comparison,
-    score_senders,
-    should_send_comparison,
-)
+from swarmp2p.core.model_votes import awaited_comparisons, is_current_comparison, score_senders, should_send_comparison
+from swarmp2p.core.peer_action_outcomes import cast_vote
 from swarmp2p.core.types import Phase, Status, ValidationReportFlag
 from tests.core.builders import CONFIG, T0, a_store, address, collecting, member
 

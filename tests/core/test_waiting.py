@@ -7,7 +7,6 @@ import pytest
 from swarmp2p.common.identity import keccak256
 from swarmp2p.core import actions as act
 from swarmp2p.core.config import PeerSettings
-from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.local_state import PublishedModelUpdate
 from swarmp2p.core.local_state_updates import update_state_from_contract
 from swarmp2p.core.next_peer_actions import decide_peer_actions
@@ -15,7 +14,6 @@ from swarmp2p.core.pacing import is_waiting_for_straggler, record_progress, work
 from swarmp2p.core.presence import record_offline_members
 from swarmp2p.core.progress import Progress, WaitRecord, WorkPhase
 from swarmp2p.core.types import Phase
-from swarmp2p.dataplane.network.messages import decode_progress, encode_cbor_list
 from tests.core.builders import CONFIG, T0, a_store, collecting
 
 LIMIT = 1000
@@ -76,14 +74,6 @@ def test_short_bursts_of_false_work_do_not_escape_the_limit(store):
         if seals(store, at + 1):
             break
     assert LIMIT <= at <= LIMIT + CONFIG.grace + 15
-
-
-@pytest.mark.parametrize(
-    "fields", [[1, 6, 50, [0, 0, 0]], [1, 2, -1, [0, 0, 0]], [1, 2, 50, [0, 0]], [1, 2, 50, [0, "a", 0]], [1, 2, 50]]
-)
-def test_a_malformed_notice_is_refused(fields):
-    with pytest.raises(MessageRefused):
-        decode_progress(encode_cbor_list(["progress", *fields]))
 
 
 def test_a_member_that_was_still_training_submits_no_old_update_after_a_rollback(store):

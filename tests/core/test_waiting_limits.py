@@ -5,7 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from swarmp2p.core.facts import StatusFrom, step
 from swarmp2p.core.local_state import ModelValidationReport, WeightsAwaitingMasking
+from swarmp2p.core.member_status import MemberStatus
 from swarmp2p.core.pacing import (
     holders_of_final_model,
     is_overdue,
@@ -71,12 +73,16 @@ def test_a_notice_says_whether_its_author_still_works(store, round_, phase, work
 
 
 @pytest.mark.parametrize(
-    ("round_", "phase", "ready"),
-    [(3, WorkPhase.TRAINING, 0b1010), (2, WorkPhase.TRAINING, 0b1110), (2, WorkPhase.UNAVAILABLE, 0b1010)],
+    ("round_", "serial", "phase", "ready"),
+    [(3, 6, WorkPhase.TRAINING, 0b1010), (2, 4, WorkPhase.TRAINING, 0b1110), (2, 6, WorkPhase.UNAVAILABLE, 0b1010)],
 )
-def test_a_notice_can_withdraw_readiness(store, round_, phase, ready):
-    store.ready_rounds[SLOW.address] = 3
-    record_progress(store, SLOW.address, Progress(round_, phase, 50), 10)
+def test_a_later_status_can_withdraw_readiness(store, round_, serial, phase, ready):
+    statuses = [
+        MemberStatus(3, is_ready=True, serial=5),
+        MemberStatus(round_, work=Progress(round_, phase, 50), serial=serial),
+    ]
+    for status in statuses:
+        step(VIEW, store, CONFIG, StatusFrom(SLOW.address, status), 10)
     assert ready_members(VIEW, store) == ready
 
 
@@ -90,9 +96,11 @@ def test_a_silent_member_is_awaited_for_five_seconds_after_the_stop(store):
     assert [working_members(STOPPED, store, now) for now in (15, 15.5)] == [0b100, 0]
 
 
-@pytest.mark.parametrize(("confirmed", "holders"), [(None, 0b1010), ((HEAD, 0b100), 0b1110), ((MERGED, 0b100), 0b1010)])
+@pytest.mark.parametrize(
+    ("confirmed", "holders"), [({}, 0b1010), ({address(2): HEAD}, 0b1110), ({address(2): MERGED}, 0b1010)]
+)
 def test_only_confirmations_of_the_final_model_count(confirmed, holders):
-    assert holders_of_final_model(STOPPED, a_store(final_head_holders=confirmed)) == holders
+    assert holders_of_final_model(STOPPED, a_store(final_models=confirmed)) == holders
 
 
 @pytest.mark.parametrize(

@@ -124,7 +124,7 @@ async def test_bad_sync_response_affects_only_that_sync(tmp_path: Path, monkeypa
     context: Any = SimpleNamespace(contract=SimpleNamespace(look=lambda: None),
         manifest=SimpleNamespace(chain_id=1, contract=bytes(20)), host=SimpleNamespace(open_stream=open_stream),
         view=view, domain=domain, store=SimpleNamespace(round=current, me=bytes(20)),
-        notify_change=lambda: woken.append(None), name_of=bytes.hex,
+        notify_change=lambda: woken.append(None), name_of=bytes.hex, config=None, monotonic_time=lambda: 0.0,
         site=SimpleNamespace(home=SimpleNamespace(path=tmp_path, journal=CrashRecoveryJournal(Path(":memory:")))),
         emit=lambda *_, **__: None,
     )  # fmt: skip
@@ -136,7 +136,7 @@ async def test_bad_sync_response_affects_only_that_sync(tmp_path: Path, monkeypa
     ]
     monkeypatch.setattr(module, "send_round_messages_request", nothing)
     monkeypatch.setattr(module, "receive_round_messages_response", receive)
-    messages = RoundMessenger(context, MessageDelivery(context))
+    messages = RoundMessenger(context, MessageDelivery(context), lambda *_: None)
     for _ in range(2):
         await messages._sync_with(key.address, 3)
     assert [each.body for each in current.messages()] == claims[:1]

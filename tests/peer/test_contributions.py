@@ -7,12 +7,7 @@ import numpy as np
 import pytest
 import trio
 
-from swarmp2p.core.contributions import RoleNotice
-from swarmp2p.core.errors import MessageRefused
-from swarmp2p.core.messages import Hint
-from swarmp2p.dataplane.network.messages import encode_change_notification
 from swarmp2p.peer.events import Result
-from swarmp2p.peer.notices.role_exchange import decode_role_notice, encode_role_notice
 from swarmp2p.sandbox.message_codec import decode_message, encode_message
 from swarmp2p.simulation import simulate
 from swarmp2p.testing.memory_swarm import run_memory_swarm
@@ -138,11 +133,3 @@ def test_members_learn_in_round_two_that_too_few_validate(validating, options, w
 def test_a_simulation_also_says_whether_its_best_model_was_judged(validating):
     history = simulate(lambda member: Site(validates=member < validating), members=3, rounds=2, metric="accuracy")
     assert history.is_best_judged == (validating == 2)
-
-
-def test_a_notice_with_an_unknown_role_or_impossible_round_is_refused():
-    notice = RoleNotice("evaluates", 2, 7)
-    assert decode_role_notice(encode_role_notice(notice)) == notice
-    for body in (b"\x08" + (1).to_bytes(31), b"\x01" + (8).to_bytes(31), bytes(32)):
-        with pytest.raises(MessageRefused):
-            decode_role_notice(encode_change_notification(Hint(7, body)))

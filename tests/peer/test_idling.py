@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from swarmp2p.core.progress import WaitRecord
 from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.peer.chain.idling import idle_between_rounds
@@ -28,14 +29,10 @@ async def test_connection_checks_and_idle_state(autojump_clock, nursery, monkeyp
     checks = []
     activity.check_connections = lambda: checks.append((trio.current_time(), activity.is_idle))
     context = SimpleNamespace(
-        activity=activity,
         view=replace(builders.collecting(), opened_at=0, quiet_since=0, merged_rounds=1, **changes),
-        store=builders.a_store(pace=pace),
-        manifest=SimpleNamespace(interval_seconds=5),
-        contract=SimpleNamespace(look=lambda: None),
-        clock=trio.current_time,
+        store=builders.a_store(pace=pace, wait=WaitRecord(interval=5)),
     )
-    nursery.start_soon(idle_between_rounds, context)
+    nursery.start_soon(idle_between_rounds, context, activity, trio.current_time, lambda: None)
     await trio.sleep(100)
     activity.wake()
     await trio.sleep(3600)

@@ -38,12 +38,13 @@ class FakeMembers:
         self.gossip: list[tuple[str, bytes]] = []
         self.gossips, incoming = trio.open_memory_channel[tuple[Address, bytes]](1)
         self.tls = SimpleNamespace(links=SimpleNamespace(send_message=self._tell), on_message=None)
+        self.jobs = SimpleNamespace()
         members = tuple(builders.member(index, address=key.address) for index, key in enumerate(self.keys))
         context = SimpleNamespace(
             view=replace(builders.collecting(), members=members), store=SimpleNamespace(me=self.keys[0].address),
             clock=lambda: 0.0, host=SimpleNamespace(publish=self._publish, subscribe=lambda *_: incoming), tls=self.tls,
             manifest=SimpleNamespace(chain_id=1, contract=bytes(20)), settings=PeerSettings(gossip=gossip),
-            activity=Activity(), is_sparse_swarm=len(members) > MAX_FULLY_CONNECTED_MEMBERS,
+            activity=Activity(), jobs=self.jobs, is_sparse_swarm=len(members) > MAX_FULLY_CONNECTED_MEMBERS,
             reachable_members=lambda: frozenset(address for address, answer in self.answers.items() if answer),
         )  # fmt: skip
         self.delivery = MessageDelivery(cast(Context, context))
@@ -68,10 +69,10 @@ async def settled() -> None:
 async def test_the_gossip_setting_leaves_only_addressed_messages_direct(nursery, autojump_clock) -> None:
     others = FakeMembers(True, True, gossip=True)
     recipient = others.keys[1].address
-    nursery.start_soon(others.delivery.run)
+    others.jobs.start = nursery.start_soon
     others.delivery.send("round", b"attestation", [recipient])
     others.delivery.send_transient("round", b"hint")
-    others.delivery.send_direct("updates", b"update")
+    others.delivery.send_direct("round", b"update")
     others.delivery.send_direct("receipts", b"receipt", [recipient])
     await settled()
     assert sorted(data for _, data in others.gossip) == [b"attestation", b"hint", b"update"]
@@ -82,7 +83,7 @@ async def test_no_gossip_if_all_members_accept_direct_delivery(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     others = FakeMembers(True, True)
-    nursery.start_soon(others.delivery.run)
+    others.jobs.start = nursery.start_soon
     for _ in range(2):  # the second send is deduplicated
         others.delivery.send("round", b"claim")
         await settled()
@@ -95,7 +96,7 @@ async def test_failed_delivery_is_retried_and_gossiped_unless_rejected(
     nursery: trio.Nursery, autojump_clock: MockClock, answer: Answer
 ) -> None:
     others = FakeMembers(True, answer)
-    nursery.start_soon(others.delivery.run)
+    others.jobs.start = nursery.start_soon
     others.delivery.send("round", b"claim")
     await settled()
     gossip = [(topic_name(1, bytes(20), "round"), b"claim")] * (answer is not False)  # gossip would be rejected too
@@ -114,7 +115,7 @@ async def test_low_priority_recipients_are_deferred_unless_a_delivery_fails(
     nursery: trio.Nursery, autojump_clock: MockClock, answer: Answer
 ) -> None:
     others = FakeMembers(True, True, answer)
-    nursery.start_soon(others.delivery.run)
+    others.jobs.start = nursery.start_soon
     _, late, *first = (key.address for key in others.keys)
     others.delivery.send("round", b"attestation", first)
     await settled()
@@ -130,7 +131,7 @@ async def test_low_priority_recipients_are_deferred_unless_a_delivery_fails(
 
 async def test_pending_delivery_is_not_duplicated(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     others = FakeMembers(HANGS, True)
-    nursery.start_soon(others.delivery.run)
+    others.jobs.start = nursery.start_soon
     for _ in range(3):
         others.delivery.send("round", b"claim")
         await settled()
@@ -140,7 +141,7 @@ async def test_pending_delivery_is_not_duplicated(nursery: trio.Nursery, autojum
 
 async def test_gossip_repeats_with_exponential_backoff(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     others = FakeMembers(True, None)
-    nursery.start_soon(others.delivery.run)
+    others.jobs.start = nursery.start_soon
     gossiped = []
     for _ in range(9):
         others.delivery.send("round", b"claim")
@@ -153,7 +154,7 @@ async def test_transient_message_is_always_sent_and_gossiped_only_if_undeliverab
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     others = FakeMembers(True, False)
-    nursery.start_soon(others.delivery.run)
+    others.jobs.start = nursery.start_soon
     for _ in range(2):
         others.delivery.send_transient("round", b"hint")
         await settled()
@@ -161,7 +162,7 @@ async def test_transient_message_is_always_sent_and_gossiped_only_if_undeliverab
     assert others.gossip == []
     others.answers[others.keys[2].address] = None
     others.delivery.send_transient("round", b"hint")
-    others.delivery.send_direct("updates", b"soon")
+    others.delivery.send_direct("round", b"soon")
     await settled()
     assert others.gossip == [(topic_name(1, bytes(20), "round"), b"hint")]
 
@@ -170,21 +171,21 @@ async def test_sparse_swarm_gossips_broadcasts_and_sends_addressed_messages_dire
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     others = FakeMembers(*[True] * MAX_FULLY_CONNECTED_MEMBERS)
-    nursery.start_soon(others.delivery.run)
-    others.delivery.send("finished", b"hint")
-    others.delivery.send_direct("updates", b"soon", [key.address for key in others.keys[:2]])
+    others.jobs.start = nursery.start_soon
+    others.delivery.send("status", b"hint")
+    others.delivery.send_direct("round", b"soon", [key.address for key in others.keys[:2]])
     await settled()
-    assert others.told == [(others.keys[1].address, "updates", b"soon")]
-    assert others.gossip == [(topic_name(1, bytes(20), "finished"), b"hint")]
+    assert others.told == [(others.keys[1].address, "round", b"soon")]
+    assert others.gossip == [(topic_name(1, bytes(20), "status"), b"hint")]
 
 
 async def test_sparse_swarm_repeats_gossip_for_a_newcomer_and_otherwise_rarely(nursery, autojump_clock):
     others = FakeMembers(None, *[True] * MAX_FULLY_CONNECTED_MEMBERS)
-    nursery.start_soon(others.delivery.run)
+    others.jobs.start = nursery.start_soon
     counts = []
     for is_online, pause in (None, 0.1), (None, 0.1), (True, 0.1), (True, 600), (True, 0.1):
         others.answers[others.keys[1].address] = is_online
-        others.delivery.send("role", b"notice")
+        others.delivery.send("status", b"notice")
         await trio.sleep(pause)
         counts.append(len(others.gossip))
     assert counts == [1, 1, 2, 2, 3]
@@ -195,7 +196,7 @@ async def test_delivery_tracking_does_not_retain_message_bodies(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     others = FakeMembers(True)
-    nursery.start_soon(others.delivery.run)
+    others.jobs.start = nursery.start_soon
     tracemalloc.start()
     try:
         for number in range(MAX_MESSAGES_TRACKED_FOR_DELIVERY):
@@ -210,7 +211,7 @@ async def test_delivery_tracking_does_not_retain_message_bodies(
 async def test_direct_messages_use_the_gossip_validator_and_handler(nursery: trio.Nursery) -> None:
     others, taken = FakeMembers(True), list[bytes]()
     member = others.keys[1].address
-    nursery.start_soon(others.delivery.run)
+    others.jobs.start = nursery.start_soon
     nursery.start_soon(
         others.delivery.subscribe, "round", lambda _, data: data != b"bad", lambda _, data: taken.append(data)
     )

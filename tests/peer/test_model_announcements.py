@@ -35,8 +35,7 @@ class Peer:
         self.emit = Mock()
         self.gossip = AsyncMock()
         self.subscribe = AsyncMock()
-        self._views = trio.Semaphore(0)
-        self.wait_for_new_view = self._views.acquire
+        self.announcer = ModelAnnouncer(self, self)
 
     def cid(self, digest):
         return cid_text(digest, 1)
@@ -50,14 +49,15 @@ class Peer:
     async def see_merge(self, leader):
         self.chain.leaders_by_round = {5: (leader,)}
         self.view = replace(self.view, round=6, head_round=5, merged_rounds=5, head=MERGED)
-        self._views.release()
+        self.announcer.refresh()
         await wait_all_tasks_blocked()
 
 
 @pytest.fixture
 async def peer(nursery):
     peer = Peer()
-    nursery.start_soon(ModelAnnouncer(peer, peer).run)
+    peer.jobs = SimpleNamespace(start=nursery.start_soon)
+    nursery.start_soon(peer.announcer.run)
     await wait_all_tasks_blocked()
     return peer
 

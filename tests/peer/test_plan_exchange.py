@@ -5,11 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, PlanAdvice
+from swarmp2p.core.capacity import Capacity, CapacityAnnouncement
 from swarmp2p.core.config import PeerSettings
-from swarmp2p.dataplane.network.messages import encode_capacity_announcement, encode_plan_advice
-from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
-from swarmp2p.peer.notices.plan_exchange import MAX_CHANGES_AFTER_SEAL, PlanExchange
+from swarmp2p.peer.notices.capacity_exchange import CapacityMeter, Coordinator
 from tests.core import builders
 
 SIZE = 12
@@ -38,35 +36,15 @@ def context(index, view, *, has_remote_client=False):
 
 @pytest.mark.parametrize("is_across_hosts", [True, False])
 def test_first_reports_make_the_founder_the_hub_except_on_one_machine(is_across_hosts):
-    founder = PlanExchange(context(0, builders.collecting(SIZE), has_remote_client=is_across_hosts), None)
+    founder = Coordinator(context(0, builders.collecting(SIZE), has_remote_client=is_across_hosts))
     for index in range(1, SIZE):
-        newcomer = CapacityExchange(context(index, builders.collecting(index + 1)), None)
+        newcomer = CapacityMeter(context(index, builders.collecting(index + 1)))
         capacity = newcomer._with_relayed_paths(Capacity())
-        founder.reports[builders.address(index)] = CapacityAnnouncement(founder._ctx.view.round, capacity, capacity)
+        founder._ctx.store.reports[builders.address(index)] = CapacityAnnouncement(
+            founder._ctx.view.round, capacity, capacity
+        )
     advice = founder._choose_advice()
     assert advice.hub == 0 if is_across_hosts else advice is None
-
-
-def test_a_hub_is_adopted_after_any_backlog_of_advice_but_cannot_come_and_go():
-    ctx = context(1, builders.merging(SIZE))
-    plans = PlanExchange(ctx, None)
-    hubs = [None] * (MAX_CHANGES_AFTER_SEAL + 2) + [0, None, 0]
-    for serial, hub in enumerate(hubs):
-        plans._on_advice(FOUNDER, encode_plan_advice(PlanAdvice(ctx.view.round, EVERYONE, serial, hub, serial)))
-    assert (ctx.store.advice.hub, ctx.store.advice.serial) == (0, hubs.index(0))
-
-
-def test_a_member_that_repeats_its_report_gets_the_advice_directly():
-    sent = []
-    ctx = context(0, builders.collecting(SIZE))
-    exchange = CapacityExchange(ctx, SimpleNamespace(send_direct=lambda *message: sent.append(message)))
-    advice = PlanAdvice(ctx.view.round, EVERYONE, 0, hub=0)
-    exchange._plans._adopt(FOUNDER, advice)
-    report = encode_capacity_announcement(CapacityAnnouncement(ctx.view.round, Capacity(), Capacity()))
-    exchange._on_report(builders.address(5), report)
-    assert not sent
-    exchange._on_report(builders.address(5), report)
-    assert sent == [("plan", encode_plan_advice(advice), [builders.address(5)])]
 
 
 @pytest.mark.parametrize(
@@ -79,7 +57,7 @@ def test_only_a_single_dip_of_a_much_faster_member_is_ignored(monkeypatch, usual
     rates = (2**exponent for exponent in measured)
     ctx.tls.server.upload_meter = SimpleNamespace(take_rate=lambda has_slow_receivers: next(rates))
     ctx.store.capacities[builders.address(1)] = CapacityAnnouncement(1, Capacity(usual), Capacity(usual))
-    exchange = CapacityExchange(ctx, None)
+    exchange = CapacityMeter(ctx)
     for rate_class in announced:
         exchange._latest = replace(exchange._latest, next=exchange._measure())
         assert exchange._latest.next.rate_class == rate_class

@@ -79,6 +79,7 @@ def problems_of(view, *, chain_error="", left_behind="", diagnosis=()):
         site=SimpleNamespace(trains=True),
         experiment=SimpleNamespace(left_behind=left_behind, describe_approval_limit=lambda: None),
     )
+    context.name_of = bytes.hex
     return list_problems(context, SimpleNamespace(diagnosis=diagnosis, round_seconds=None, last_error=None), None)
 
 

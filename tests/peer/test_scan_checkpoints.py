@@ -10,7 +10,7 @@ import trio
 
 from swarmp2p.control.chain import log_scan
 from swarmp2p.control.chain.history import read_logs
-from swarmp2p.peer.chain import scan_checkpoints
+from swarmp2p.peer.chain import chain_watcher
 from swarmp2p.peer.chain.chain_watcher import verified_member_owners
 from swarmp2p.peer.state.chain_facts import ChainFacts
 from tests.control.chain.swarm_on_chain import chain, one_round, swarm
@@ -23,7 +23,7 @@ ROUNDS = 4
 @pytest.fixture(autouse=True)
 def short_history(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_scan, "RESCANNED_BLOCKS", 1)
-    monkeypatch.setattr(scan_checkpoints, "CHECKPOINT_INTERVAL_ROUNDS", 1)
+    monkeypatch.setattr(chain_watcher, "CHECKPOINT_INTERVAL_ROUNDS", 1)
 
 
 def checkpoint_blocks(home: Path) -> list[int]:

@@ -2,18 +2,12 @@
 
 from contextlib import AsyncExitStack
 from itertools import pairwise
-from unittest.mock import Mock
 
 import pytest
 import trio
 
 from swarmp2p import PeerSettings
-from swarmp2p.core.actions import SendUpdate
-from swarmp2p.core.local_state import PendingSubmission
-from swarmp2p.core.types import ValidationReportFlag
-from swarmp2p.peer.notices.stragglers import StragglerTracker
 from swarmp2p.peer.round.train import LocalUpdateTrainer
-from tests.core.builders import T0, a_store, collecting, update_of
 from tests.peer.virtual_swarm import Buffered, draft_of, merges_of
 from tests.quick_swarm import open_quick_swarm
 
@@ -70,13 +64,3 @@ async def test_a_lost_member_costs_three_short_waits(virtual_time, run_swarm):
     durations, included = zip(*await run_swarm([2] * 5, rounds=6, lost=True), strict=True)
     assert included == (4,) * 5
     assert durations == pytest.approx([14, 12, 12, 2, 2], abs=2)
-
-
-@pytest.mark.parametrize(("round_of_update", "hints"), [(3, 1), (2, 0)])
-def test_only_an_update_for_the_current_round_is_announced_as_ready(round_of_update, hints):
-    pending = PendingSubmission(SendUpdate(round_of_update, update_of(0), 5, 0, ValidationReportFlag(0)))
-    store = a_store(max_submission_delay=60, submission=pending)
-    context = Mock(view=collecting(), store=store, is_large_swarm=False, monotonic_time=lambda: T0)
-    delivery = Mock()
-    StragglerTracker(context, delivery, Mock()).refresh()
-    assert delivery.send.call_count == hints

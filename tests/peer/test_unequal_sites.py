@@ -74,9 +74,8 @@ def calls_take_virtual_time(few_threads, monkeypatch):
 @pytest.fixture
 def rare_polls(monkeypatch):
     """Spare hours of virtual time the polls for lost connections, for a changed chain and for new evaluations."""
-    monkeypatch.setattr("swarmp2p.peer.notices.stragglers.CHECK_INTERVAL", 120)
+    monkeypatch.setattr("swarmp2p.peer.notices.presence.WAITING_CHECK_INTERVAL", 120)
     monkeypatch.setattr("swarmp2p.peer.chain.chain_watcher.CONTRACT_STATE_REFRESH_INTERVAL", HOUR)
-    monkeypatch.setattr("swarmp2p.peer.votes.completion.FINISHED_MESSAGE_RESEND_INTERVAL", 120)
 
 
 @pytest.fixture

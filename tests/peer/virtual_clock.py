@@ -19,7 +19,6 @@ LOCAL_TIMERS = [
     "documents.POLL_INTERVAL",
     "votes.proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL",
     "status.snapshot.STATUS_POLL_INTERVAL",
-    "status.round_log.LOG_MESSAGE_POLL_INTERVAL",
     "main_loop.OBSERVATION_INTERVAL",
     "evaluation.statement_sync.EVALUATION_SYNC_IDLE_POLL_INTERVAL",
 ]

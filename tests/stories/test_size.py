@@ -14,7 +14,7 @@ from swarmp2p.common.home import key_of
 from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.peer.hosting import joining
 from swarmp2p.peer.hosting.offered_terms import OfferedTermsParser
-from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
+from swarmp2p.peer.notices.capacity_exchange import CapacityMeter
 from tests.combinations.interruptions import FOUNDER
 from tests.harness.clocks import WATCHDOG_SECONDS
 from tests.peer.guest_support import real_peers
@@ -107,7 +107,7 @@ def test_nine_members_on_an_outside_chain_train_while_their_hub_is_away(tmp_path
         """Loopback is not measured, so the founder claims the fast uplink that makes it the hub."""
         return replace(exchange._latest.next, rate_class=20 if exchange._ctx.site.trains else 30)
 
-    monkeypatch.setattr(CapacityExchange, "_measure", measure)
+    monkeypatch.setattr(CapacityMeter, "_measure", measure)
     # A device uses a node on its own machine only if its operator has named it, and would otherwise ask the founder.
     monkeypatch.setattr(joining, "OfferedTermsParser", partial(OfferedTermsParser, rpc=(chain_url,)))
     settings = {"members": 8, "rounds": MANY_ROUNDS, "rpc": chain_url}

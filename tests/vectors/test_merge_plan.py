@@ -6,7 +6,7 @@ from typing import Any
 
 from swarmp2p.core.merge_plan import plan_merge
 from swarmp2p.core.types import iter_bits
-from swarmp2p.dataplane.network.messages import decode_capacity_announcement, encode_cbor_list
+from swarmp2p.dataplane.network.messages import read_capacity
 from tests.vectors import each_case, read_vectors
 from tests.vectors.merge_plan import Announced, plan
 
@@ -14,10 +14,7 @@ from tests.vectors.merge_plan import Announced, plan
 def _plan_of_swarmp2p(
     order: Sequence[int], k: int, q: int, capacities: Sequence[Sequence[int] | None]
 ) -> tuple[list[list[int]], list[int]]:
-    decoded = [
-        fields and decode_capacity_announcement(encode_cbor_list(["capacity", 1, [*fields], [*fields]])).current
-        for fields in capacities
-    ]
+    decoded = [fields and read_capacity(fields) for fields in capacities]
     result = plan_merge(tuple(order), k, q, tuple(decoded[index] for index in order))
     return [list(line) for line in result.lines], list(iter_bits(result.forwarded))
 

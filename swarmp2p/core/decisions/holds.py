@@ -17,7 +17,7 @@ from swarmp2p.core.finishing import (
     members_still_training,
     members_that_end_training,
 )
-from swarmp2p.core.local_state import LocalState, PendingSubmission
+from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.model_votes import awaited_comparisons, awaited_summands, is_vote_open
 from swarmp2p.core.pacing import is_waiting_for_straggler, remaining_patience, training_start_time, working_members
 from swarmp2p.core.presence import has_left, is_online, offline_members, online_signers
@@ -37,24 +37,6 @@ def hold_submissions(
         else action
         for action in actions
     ]
-
-
-def record_submission(actions: Iterable[Action], view: View, store: LocalState, now: float) -> bool:
-    """Remember the submission among the decided `actions`, and return whether it is a new one."""
-    decided = next((each for each in actions if isinstance(each, act.SendUpdate | act.SendReport | act.Hold)), None)
-    if decided is None:
-        store.submission = None
-        return False
-    action = decided.action if isinstance(decided, act.Hold) else decided
-    earlier = store.submission
-    pending = earlier if earlier is not None and earlier.action == action else PendingSubmission(action)
-    pending.hold = decided.wait if isinstance(decided, act.Hold) else None
-    if pending.hold is not None:
-        pending.held_since.setdefault(pending.hold.reason, now)
-    if isinstance(action, act.SendUpdate) and store.max_submission_delay and not view.closed:
-        store.ready_rounds[store.me] = view.round
-    store.submission = pending
-    return pending is not earlier
 
 
 def find_hold(

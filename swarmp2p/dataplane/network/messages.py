@@ -9,8 +9,10 @@ import cbor2
 
 from swarmp2p.core.best_model import MAX_GAIN, MaskedGain, ScoreComparison
 from swarmp2p.core.capacity import MAX_RATE_CLASS, Capacity, CapacityAnnouncement, PlanAdvice
+from swarmp2p.core.contributions import RoleNotice
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.gain_sums import SUMMAND_SIZE
+from swarmp2p.core.member_status import CapacityReport, MemberStatus, UpdateSize
 from swarmp2p.core.messages import Attestation, Claim, Hint, Invite, Objection, Receipt, RoundMessage, Vote
 from swarmp2p.core.progress import BUSY_PHASES, Progress, WorkPhase
 from swarmp2p.core.types import NO_DIGEST, Digest, UpdateObjectionReason, VoteKind
@@ -307,72 +309,106 @@ def _decode_score_number(packed: object, minimum: float) -> float:
     raise MessageRefused("The peer's comparison of validation scores has an invalid number.")
 
 
-def encode_progress(notice: Progress) -> bytes:
-    """Encode a member's notice about its work on a round."""
-    seconds = [notice.seconds.get(phase, 0) for phase in BUSY_PHASES]
-    return encode_cbor_list(["progress", notice.round, int(notice.phase), notice.lifetime, seconds])
+_STATED_ROLES = ("trains", "finished", "evaluates", "unchanged", "no_data", "observes", "limited", "few_rows")
+_BYTE_CODEC = _int_field_codec(255)
+_COUNTER_CODEC = _int_field_codec(2**32 - 1)
 
 
-def decode_progress(data: bytes) -> Progress:
-    """Decode a member's notice about its work on a round. Raise `MessageRefused` for any other data."""
+def encode_status(status: MemberStatus) -> bytes:
+    """Encode a member's status, with one named list for each part that it has."""
+    parts: list[list[Any]] = []
+    if status.is_ready:
+        parts.append(["ready"])
+    if work := status.work:
+        parts.append(["work", int(work.phase), work.lifetime, *(work.seconds.get(phase, 0) for phase in BUSY_PHASES)])
+    if status.is_finished:
+        parts.append(["finished"])
+    if status.end_request is not None:
+        parts.append(["end", status.end_request])
+    if status.final_model is not None:
+        parts.append(["final", status.final_model])
+    if status.role is not None:
+        parts.append(["role", *status.role])
+    if size := status.size:
+        parts.append(["size", size.base, int(size.is_question), *(size.magnitude or ())])
+    if status.capacity is not None:
+        parts.append(["capacity", *_write_announcement(status.capacity)])
+    if report := status.report:
+        parts.append(["report", report.coordinator, report.attempt, *_write_announcement(report.announcement)])
+    if advice := status.advice:
+        bitmaps = map(_BITMAP_CODEC.write, (advice.followers, advice.poor))
+        parts.append(["plan", advice.round, *bitmaps, 0 if advice.hub is None else advice.hub + 1])
+    return encode_cbor_list(["status", status.run, status.serial, status.round, *parts])
+
+
+def decode_status(data: bytes) -> MemberStatus:
+    """Decode a member's status. Raise `MessageRefused` for any other data."""
     match decode_cbor_list(data):
-        case ["progress", round_, phase, lifetime, [_, _, _] as seconds]:
-            return Progress(
-                _ROUND_NUMBER_CODEC.read(round_),
-                _int_field_codec(max(WorkPhase), WorkPhase).read(phase),
-                _TIMESTAMP_CODEC.read(lifetime),
-                dict(zip(BUSY_PHASES, map(_TIMESTAMP_CODEC.read, seconds), strict=True)),
-            )
-    raise MessageRefused("The peer's message is not a valid notice about its progress.")
+        case ["status", run, serial, round_, *parts]:
+            round_ = _ROUND_NUMBER_CODEC.read(round_)
+            values = dict(_read_status_part(part, round_) for part in parts)
+            if len(values) == len(parts):
+                return MemberStatus(round_, run=_COUNTER_CODEC.read(run), serial=_COUNTER_CODEC.read(serial), **values)
+    raise MessageRefused("The peer's message is not a valid status.")
 
 
-def encode_capacity_announcement(announcement: CapacityAnnouncement) -> bytes:
-    """Encode a member's capacity in one round and in the next."""
+def _read_status_part(part: object, round_: int) -> tuple[str, Any]:
+    """Return the name and the value of a field of `MemberStatus`."""
+    match part:
+        case ["ready"]:
+            return "is_ready", True
+        case ["work", phase, lifetime, *seconds] if len(seconds) == len(BUSY_PHASES):
+            phase = _int_field_codec(max(WorkPhase), WorkPhase).read(phase)
+            times = dict(zip(BUSY_PHASES, map(_TIMESTAMP_CODEC.read, seconds), strict=True))
+            return "work", Progress(round_, phase, _TIMESTAMP_CODEC.read(lifetime), times)
+        case ["finished"]:
+            return "is_finished", True
+        case ["end", ballot]:
+            return "end_request", _COUNTER_CODEC.read(ballot)
+        case ["final", digest]:
+            return "final_model", _DIGEST_CODEC.read(digest)
+        case ["role", role, since, until, weight] if role in _STATED_ROLES:
+            until = _ROUND_NUMBER_CODEC.read(until)
+            since = _int_field_codec(until, min_value=1).read(since)
+            return "role", RoleNotice(role, since, until, _COUNTER_CODEC.read(weight))
+        case ["size", base, is_question, *magnitude] if len(magnitude) in (0, 2):
+            is_question = _int_field_codec(1, bool).read(is_question)
+            norms = (_BYTE_CODEC.read(magnitude[0]), _BYTE_CODEC.read(magnitude[1])) if magnitude else None
+            return "size", UpdateSize(_DIGEST_CODEC.read(base), norms, is_question)
+        case ["capacity", *fields]:
+            return "capacity", _read_announcement(fields)
+        case ["report", coordinator, attempt, *fields]:
+            announcement = _read_announcement(fields)
+            return "report", CapacityReport(_BYTE_CODEC.read(coordinator), announcement, _COUNTER_CODEC.read(attempt))
+        case ["plan", plan_round, followers, poor, hub]:
+            bitmaps = _BITMAP_CODEC.read(followers), _BITMAP_CODEC.read(poor)
+            hub = hub - 1 if _int_field_codec(256).read(hub) else None
+            return "advice", PlanAdvice(_ROUND_NUMBER_CODEC.read(plan_round), *bitmaps, hub)
+    raise MessageRefused("The peer's status has an invalid part.")
+
+
+def _write_announcement(announcement: CapacityAnnouncement) -> list[Any]:
     capacities = [
         [0 if item.rate_class is None else item.rate_class + 1, item.relayed_paths, item.relay, int(item.merges)]
         for item in (announcement.current, announcement.next)
     ]
-    return encode_cbor_list(["capacity", announcement.round, *capacities])
+    return [announcement.round, *capacities]
 
 
-def decode_capacity_announcement(data: bytes) -> CapacityAnnouncement:
-    """Decode a member's capacity in one round and in the next. Raise `MessageRefused` for any other data."""
-    match decode_cbor_list(data):
-        case ["capacity", round_, [_, _, _, _] as current, [_, _, _, _] as next_]:
-            return CapacityAnnouncement(
-                _ROUND_NUMBER_CODEC.read(round_), _read_capacity(current), _read_capacity(next_)
-            )
-    raise MessageRefused("The peer's message is not a valid announcement of its capacity.")
+def _read_announcement(fields: Sequence[object]) -> CapacityAnnouncement:
+    match fields:
+        case [round_, [_, _, _, _] as current, [_, _, _, _] as next_]:
+            return CapacityAnnouncement(_ROUND_NUMBER_CODEC.read(round_), read_capacity(current), read_capacity(next_))
+    raise MessageRefused("The peer's status has an invalid capacity.")
 
 
-def _read_capacity(fields: Sequence[object]) -> Capacity:
+def read_capacity(fields: Sequence[object]) -> Capacity:
+    """Decode the list `[rate, paths, relay, merges]`, or raise `MessageRefused`."""
     limits = MAX_RATE_CLASS + 1, 255, 255, 1
     rate, paths, relay, merges = (
         _int_field_codec(limit).read(item) for limit, item in zip(limits, fields, strict=True)
     )
     return Capacity(rate - 1 if rate else None, paths, relay, bool(merges))
-
-
-def encode_plan_advice(advice: PlanAdvice) -> bytes:
-    """Encode the coordinator's advice on the merge plan."""
-    bitmaps = map(_BITMAP_CODEC.write, (advice.followers, advice.poor))
-    return encode_cbor_list(
-        ["plan", advice.round, *bitmaps, 0 if advice.hub is None else advice.hub + 1, advice.serial]
-    )
-
-
-def decode_plan_advice(data: bytes) -> PlanAdvice:
-    """Decode the coordinator's advice on the merge plan. Raise `MessageRefused` for any other data."""
-    match decode_cbor_list(data):
-        case ["plan", round_, followers, poor, hub, serial]:
-            return PlanAdvice(
-                _ROUND_NUMBER_CODEC.read(round_),
-                _BITMAP_CODEC.read(followers),
-                _BITMAP_CODEC.read(poor),
-                hub - 1 if _int_field_codec(256).read(hub) else None,
-                _int_field_codec(2**53 - 1).read(serial),
-            )
-    raise MessageRefused("The peer's message is not valid advice on the merge plan.")
 
 
 def encode_invitation_or_vote(body: Invite | Vote, signature: bytes) -> bytes:

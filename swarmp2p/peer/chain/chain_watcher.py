@@ -1,4 +1,4 @@
-"""Background tasks that keep a peer in step with the chain.
+"""The tasks that keep a peer in step with the chain.
 
 They refresh the chain view, restrict the network to current members, publish changes of this peer's addresses, and
 verify who invited each member.
@@ -16,6 +16,7 @@ from swarmp2p import timeouts
 from swarmp2p.common.open_file_limit import raise_open_file_limit
 from swarmp2p.common.retries import Backoff, retry
 from swarmp2p.control.audit.invitation_chain import find_signature_proven_member_accounts, require_all_members_invited
+from swarmp2p.control.audit.record_file import MALFORMED_DATA_ERRORS
 from swarmp2p.control.chain.accounts import build_not_a_member_error
 from swarmp2p.control.chain.contract import SwarmContract, states_equal_ignoring_block
 from swarmp2p.control.chain.enrollment import trim_multiaddrs_to_contract_limit
@@ -29,8 +30,8 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError, NotAMember, Swar
 from swarmp2p.core.peer_action_outcomes import record_model_loading_started
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.network.interface import Host
-from swarmp2p.peer.chain.scan_checkpoints import keep_scan_checkpoints_recent
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.state.jobs import Jobs
 
 _log = logging.getLogger(__name__)
 
@@ -69,6 +70,9 @@ class ChainWatcher:
     def __init__(self, context: Context) -> None:
         self._ctx = context
         self._missing_since = math.inf
+        self._addresses_read_at: dict[Address, float] = {}
+        self._addresses_read_in_block = -1
+        self._moved: set[Address] = set()
 
     async def run(self) -> None:
         """Follow the chain until cancelled.
@@ -76,11 +80,10 @@ class ChainWatcher:
         Raises:
             NotAMember: If this member has left, was expelled, or has switched to another key.
         """
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._watch_chain)
-            nursery.start_soon(self._find_members)
-            nursery.start_soon(self._disconnect_expired)
-            nursery.start_soon(keep_scan_checkpoints_recent, self._ctx)
+        jobs = Jobs()
+        async with jobs.open() as nursery:
+            nursery.start_soon(self._follow_members, jobs)
+            await self._watch_chain()
 
     async def _watch_chain(self) -> None:
         """Apply each change of the contract's state, retrying while the chain is unreachable."""
@@ -188,44 +191,47 @@ class ChainWatcher:
         elif ctx.store.me not in ctx.plan.workers(ctx.view.roster):
             ctx.tls.links.close_idle(MAX_PEERS_FOR_FULL_MESH // 2)
 
-    async def _disconnect_expired(self) -> None:
-        """Disconnect members when their authorization expires. This uses the clock, because no block signals expiry."""
+    async def _follow_members(self, jobs: Jobs) -> None:
+        """Dial new members, and disconnect those that expire. This uses the clock, because no block signals expiry."""
         ctx = self._ctx
-        while True:
-            members, now = ctx.view.members, ctx.clock()
-            until_expiry = min((m.expires - now for m in members if m.expires >= now), default=math.inf)
-            with trio.move_on_after(until_expiry + MEMBERSHIP_EXPIRY_MARGIN):
-                while members == ctx.view.members:
-                    await ctx.wait_for_new_view()
-                continue
-            update_network_allowlist(ctx)
-
-    async def _find_members(self) -> None:
-        """Dial the members' addresses in the contract. Read each once, and again while it may be outdated."""
-        ctx, read_at = self._ctx, dict[Address, float]()
-        read_in_block = -1
-        moved: set[Address] = set()
         if ctx.tls is not None:
-            ctx.tls.host.notices.on_changed.append(lambda member, _: moved.add(member))
+            ctx.tls.host.notices.on_changed.append(lambda member, _: self._moved.add(member))
+
+        def list_expiries() -> dict[Address, int]:
+            return {member.address: member.expires for member in ctx.view.members}
+
         while True:
-            members, interval = ctx.view.members, timeouts.scale_for_load(MEMBER_MULTIADDR_REFRESH_INTERVAL)
-            read_at = {m.address: read_at.get(m.address, -math.inf) for m in members if m.address != ctx.store.me}
-            missing, now = read_at.keys() - ctx.host.connected(), trio.current_time()
-            outdated = {m for m in missing if ctx.tls is None or ctx.tls.host.neighborhood.wants(m) or m in moved}
-            due = [m for m, at in read_at.items() if at == -math.inf or (m in outdated and now >= at + interval / 2)]
-            block = ctx.view.block_number
-            if missing and due and not (ctx.activity.is_idle and block == read_in_block):
-                try:
-                    for multiaddrs in (await read_multiaddrs(ctx.contract, due)).values():
-                        dial_registered_multiaddrs(ctx, multiaddrs)
-                    read_at |= dict.fromkeys(due, trio.current_time())
-                    read_in_block = block
-                    moved.difference_update(due)
-                except SwarmError as error:
-                    _log.info("Could not read the members' network addresses from the swarm contract: %s", error)
-            with trio.move_on_after(interval):
-                while [m.address for m in members] == [m.address for m in ctx.view.members]:
+            jobs.request(self._dial_members)
+            expiries, now = list_expiries(), ctx.clock()
+            next_expiry = min((expires for expires in expiries.values() if expires >= now), default=math.inf)
+            interval = timeouts.scale_for_load(MEMBER_MULTIADDR_REFRESH_INTERVAL)
+            with trio.move_on_after(min(interval, next_expiry - now + MEMBERSHIP_EXPIRY_MARGIN)):
+                while expiries == list_expiries():
                     await ctx.wait_for_new_view()
+            if ctx.clock() > next_expiry:
+                update_network_allowlist(ctx)
+
+    async def _dial_members(self) -> None:
+        """Dial the members' addresses in the contract. Read each once, and again while it may be outdated."""
+        ctx = self._ctx
+        others = (member.address for member in ctx.view.members if member.address != ctx.store.me)
+        read_at = self._addresses_read_at = {each: self._addresses_read_at.get(each, -math.inf) for each in others}
+        missing = read_at.keys() - ctx.host.connected()
+        outdated = {m for m in missing if ctx.tls is None or ctx.tls.host.neighborhood.wants(m) or m in self._moved}
+        stale_at = trio.current_time() - timeouts.scale_for_load(MEMBER_MULTIADDR_REFRESH_INTERVAL) / 2
+        due = [m for m, at in read_at.items() if at == -math.inf or (m in outdated and at <= stale_at)]
+        block = ctx.view.block_number
+        if not (missing and due) or (ctx.activity.is_idle and block == self._addresses_read_in_block):
+            return
+        try:
+            for multiaddrs in (await read_multiaddrs(ctx.contract, due)).values():
+                dial_registered_multiaddrs(ctx, multiaddrs)
+        except SwarmError as error:
+            _log.info("Could not read the members' network addresses from the swarm contract: %s", error)
+        else:
+            read_at |= dict.fromkeys(due, trio.current_time())
+            self._addresses_read_in_block = block
+            self._moved.difference_update(due)
 
 
 async def read_multiaddrs(contract: Control, members: Sequence[Address]) -> Mapping[Address, Sequence[str]]:
@@ -338,25 +344,60 @@ async def verified_member_owners(context: Context, members: Collection[Address])
     return context.chain.invited
 
 
-async def keep_verifying_invitations(ctx: Context) -> None:
-    """Verify the members' invitations at startup and whenever a new member appears, until cancelled.
+CHECKPOINT_INTERVAL_ROUNDS, CHECKPOINT_INTERVAL_BLOCKS = 50, 10_000
+"""The rounds or else blocks after which the checkpoints advance, and thus the most history that a start reads."""
 
-    Raises:
-        WrongChain: If the chain nodes show members that no one invited.
+
+class HistoryScanner:
+    """The reader of the contract's history, which verifies each new member's invitation.
+
+    It also advances the checkpoints that spare a starting peer from reading the whole history (`control.chain.log_scan`).
+    A peer may be killed, so closing is too late for that.
     """
-    if getattr(ctx.contract, "enrolments", None) is None:  # A custom control layer does not have to provide history.
-        return
-    checked: set[bytes] = set()
-    while True:
-        members = {member.address for member in ctx.view.members}
-        if members <= checked:
-            await ctx.wait_for_new_view()
-            continue
+
+    def __init__(self, context: Context) -> None:
+        self._ctx = context
+        self._verified: set[Address] = set()
+        self._next_check_at = -math.inf
+        self._scanned = context.view
+
+    def refresh(self) -> None:
+        """Start the reads that are due. They end the peer with `WrongChain` if they show members that no one invited."""
+        ctx = self._ctx
+        has_history = getattr(ctx.contract, "enrolments", None) is not None  # A custom control layer need not have one.
+        if has_history and not self._list_members() <= self._verified:
+            ctx.jobs.request(self._verify_invitations)
+        due_round = self._scanned.round + CHECKPOINT_INTERVAL_ROUNDS
+        due_block = self._scanned.block_number + CHECKPOINT_INTERVAL_BLOCKS
+        if ctx.view.round >= due_round or ctx.view.block_number >= due_block:
+            self._scanned = ctx.view
+            ctx.jobs.request(self._advance_checkpoints)
+
+    def _list_members(self) -> set[Address]:
+        return {member.address for member in self._ctx.view.members}
+
+    async def _verify_invitations(self) -> None:
+        ctx = self._ctx
+        while not self._list_members() <= self._verified:
+            await trio.sleep_until(self._next_check_at)
+            members = self._list_members()
+            try:
+                records = await _read_enrollments(ctx, members)
+            except SwarmError as error:
+                _log.info("Could not read the members' invitations from the blockchain to verify them: %s", error)
+            else:
+                require_all_members_invited(records, ctx.config, ctx.domain)
+                self._verified |= members
+            self._next_check_at = trio.current_time() + INVITATION_CHECK_INTERVAL
+
+    async def _advance_checkpoints(self) -> None:
+        ctx = self._ctx
+        contract, transaction = ctx.contract, ctx.manifest.transaction
+        if not isinstance(contract, SwarmContract) or contract.scanner.folder is None:
+            return
         try:
-            records = await _read_enrollments(ctx, members)
-        except SwarmError as error:
-            _log.info("Could not read the members' invitations from the blockchain to verify them: %s", error)
-        else:
-            require_all_members_invited(records, ctx.config, ctx.domain)
-            checked |= members
-        await trio.sleep(INVITATION_CHECK_INTERVAL)
+            await contract.scanner.summarize(ENROLLMENT_LOGS, transaction)
+            if ctx.site.learner.capabilities.belongs_to is not None:
+                await contract.count_updates(ctx.store.me, transaction, masked=ctx.config.mask_group != 0)
+        except (SwarmError, *MALFORMED_DATA_ERRORS) as error:
+            _log.info("Could not advance the checkpoints of the swarm's history: %s", error)

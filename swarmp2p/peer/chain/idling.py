@@ -1,13 +1,15 @@
 """The decision when a peer is idle: in the pause between paced rounds, and when a round is long overdue."""
 
 import math
+from collections.abc import Callable
 
 import trio
 
 from swarmp2p import timeouts
 from swarmp2p.core.pacing import ready_members, training_start_time
 from swarmp2p.core.types import Phase
-from swarmp2p.peer.context import Context
+from swarmp2p.dataplane.network.activity import Activity
+from swarmp2p.peer.state.peer_state import PeerState
 
 IDLE_DELAY_IN_PAUSE = 15.0
 """Seconds without an event after which a peer becomes idle during a pause."""
@@ -19,12 +21,16 @@ LAST_CONNECTION_CHECK_LEAD = 12.0
 """The same for a second check, which leaves the time to replace a connection after a change of network."""
 
 
-async def idle_between_rounds(ctx: Context) -> None:
-    """Make the peer idle whenever nothing happens, and wake it for the next paced round, until cancelled."""
-    activity = ctx.activity
+async def idle_between_rounds(
+    peer: PeerState, activity: Activity, clock: Callable[[], float], poll_chain: Callable[[], None]
+) -> None:
+    """Make the peer idle whenever nothing happens, and wake it for the next paced round, until cancelled.
+
+    `clock` returns the Unix time.
+    """
 
     def pause_left() -> float:
-        return training_start_time(ctx.view, ctx.store) - ctx.clock() if ctx.store.pace else 0.0
+        return training_start_time(peer.view, peer.store) - clock() if peer.store.pace else 0.0
 
     async def is_woken_within(seconds: float) -> bool:
         with trio.move_on_after(max(0.0, seconds)):
@@ -36,10 +42,10 @@ async def idle_between_rounds(ctx: Context) -> None:
         lead = timeouts.scale_for_latency(CONNECTION_CHECK_LEAD)
         delay = timeouts.scale_for_latency(IDLE_DELAY_IN_PAUSE)
         in_pause = pause_left() > delay + lead
-        if await is_woken_within(delay if in_pause else timeouts.adapt(IDLE_DELAY) + 2 * ctx.manifest.interval_seconds):
+        if await is_woken_within(delay if in_pause else timeouts.adapt(IDLE_DELAY) + 2 * peer.store.wait.interval):
             continue
-        if ctx.view.phase in (Phase.MERGING, Phase.STOPPED) or (
-            ready_members(ctx.view, ctx.store) and not ctx.store.pace
+        if peer.view.phase in (Phase.MERGING, Phase.STOPPED) or (
+            ready_members(peer.view, peer.store) and not peer.store.pace
         ):
             continue
         activity.become_idle()
@@ -49,4 +55,4 @@ async def idle_between_rounds(ctx: Context) -> None:
                 activity.check_connections()
                 await is_woken_within(pause_left())
         activity.wake()
-        ctx.contract.look()
+        poll_chain()

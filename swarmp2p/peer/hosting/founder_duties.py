@@ -18,6 +18,7 @@ from swarmp2p.control.terms.roster_facts import (
     VoteOrder,
 )
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.facts import WithdrawnPlaces
 from swarmp2p.core.presence import has_left
 from swarmp2p.core.types import Address, Phase, Status
 from swarmp2p.peer.context import Context
@@ -28,6 +29,7 @@ from swarmp2p.peer.hosting.more_rounds import MoreRounds
 from swarmp2p.peer.hosting.orders import RETRY_DELAY
 from swarmp2p.peer.hosting.roster_exchange import CHECK_INTERVAL, RosterExchange
 from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
+from swarmp2p.peer.state.peer_state import record_fact
 from swarmp2p.peer.status.status_text import LogReminderSchedule
 
 _log = logging.getLogger(__name__)
@@ -108,9 +110,7 @@ class FounderDuties:
         now = ctx.monotonic_time()
         present = sum(not (member.is_observer or has_left(ctx.store, member, now)) for member in view.members)
         withdrawn = max(0, min(len(revoked_names), ctx.config.initial_members - present - len(awaited)))
-        if withdrawn != ctx.store.withdrawn_places:
-            ctx.store.withdrawn_places = withdrawn
-            ctx.notify_change()
+        record_fact(ctx, WithdrawnPlaces(withdrawn))
 
     def _find_renewals(self) -> Iterator[Fact]:
         ctx, roster = self._ctx, self._ctx.site.roster.current

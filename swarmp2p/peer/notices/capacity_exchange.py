@@ -1,43 +1,36 @@
-"""The measurement and announcement of this member's capacity, and the record of the others' (`core.merge_plan`).
+"""The parts of a member's status from which the merge plan follows (`core.merge_plan`).
 
-In a small swarm, a member announces to all: with its update, at the seal, and at first whenever its connections change.
-In a sparse one, it reports only to the coordinator (`peer.notices.plan_exchange`). Nobody announces while no member has
-anything to report, as on a single machine.
+In a small swarm, a member announces its capacity to all: with its update, and at first whenever its connections change.
+Nobody announces while no member has anything to report, as on a single machine.
+
+A sparse swarm is spared those messages from every member to every other. Each member reports its capacity to the
+coordinator, and that one gives its advice to all, both about once in a round.
 """
 
 import math
 from collections import Counter
 from dataclasses import replace
-from functools import partial
 from statistics import median_low
-
-import trio
 
 from swarmp2p import timeouts
 from swarmp2p.core.capacity import (
     ROUNDS_ANNOUNCED_AHEAD,
     Capacity,
     CapacityAnnouncement,
+    PlanAdvice,
     classify_rate,
     has_more_relayed_paths,
-    may_replace,
 )
-from swarmp2p.core.errors import MessageRefused
-from swarmp2p.core.merge_plan import MIN_RATE_GAP, current_advice
+from swarmp2p.core.chain_view import Member
+from swarmp2p.core.member_status import CapacityReport
+from swarmp2p.core.merge_plan import MIN_RATE_GAP, advise, coordinators, current_advice
 from swarmp2p.core.pacing import ready_members
-from swarmp2p.core.round_rules import count_awaited_members
-from swarmp2p.core.types import Address, Phase
-from swarmp2p.dataplane.network.messages import decode_capacity_announcement, encode_capacity_announcement
+from swarmp2p.core.types import Address, Phase, bitmap_of
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.notices.message_delivery import MessageDelivery
-from swarmp2p.peer.notices.plan_exchange import PlanExchange, all_paths
+from swarmp2p.peer.storage_limit import bytes_for_rounds
 
-CAPACITY_TOPIC = "capacity"
-REPORT_TOPIC = "report"
 URGENT_CLASS_DROP = 2
 """The drop of the rate class that applies to the current round, because waiting would cost more than a disputed plan."""
-MAX_REPORT_CHANGES_PER_ROUND = 6
-"""Each change can alter the plan, which restarts all members' downloads."""
 SETTLING_MERGES = 2
 """The number of a swarm's first merges for which measurements are not announced ahead."""
 CONNECTION_CHECK_INTERVAL = 1.0
@@ -46,117 +39,78 @@ MIN_PATHS_TO_EXTRAPOLATE = 2
 """The relayed connections after which a member without a direct one expects its missing ones to be relayed too."""
 
 
-class CapacityExchange:
-    """The service that announces this member's capacity, and stores the announcements in the local state."""
+MIN_ADVICE_INTERVAL = 0.5
+"""Seconds between two pieces of advice, during which further reports gather."""
 
-    def __init__(self, context: Context, delivery: MessageDelivery) -> None:
+
+def all_paths(ctx: Context) -> int:
+    """Return the `relayed_paths` of a member that reaches only its relay directly, also those to members yet to join."""
+    return max(len(ctx.view.members), ctx.manifest.initial_members) - 2
+
+
+def _find_coordinator(ctx: Context) -> Address | None:
+    return next(reversed(coordinators(ctx.view, ctx.store, ctx.config)), None)
+
+
+def _uses_reports(ctx: Context) -> bool:
+    me = ctx.view.member(ctx.store.me)
+    return ctx.is_sparse_swarm or (me is not None and me.is_observer)
+
+
+class CapacityMeter:
+    """The measurement of this member's link, and the source of `MemberStatus.capacity` and `MemberStatus.report`."""
+
+    def __init__(self, context: Context) -> None:
         self._ctx = context
-        self._delivery = delivery
-        self._plans = PlanExchange(context, delivery)
-        self._reported: tuple[CapacityAnnouncement, Address] | None = None
+        self.announced: CapacityAnnouncement | None = None
+        self.report: CapacityReport | None = None
         self._attempt = 0
         self._has_dipped = False
-        self._report_changes: dict[int, Counter[Address]] = {}
         self._started_at = context.monotonic_time()
         unmeasured = Capacity(merges=context.settings.merge)
         self._latest = CapacityAnnouncement(0, unmeasured, unmeasured)
         self._first_round = context.view.round
-        self._sent: tuple[CapacityAnnouncement, Phase] | None = None
 
-    async def receive(self) -> None:
-        """Record the other members' announcements until cancelled."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._plans.run)
-            nursery.start_soon(
-                partial(self._delivery.subscribe, REPORT_TOPIC, self._is_valid, self._on_report, wakes=False)
-            )
-            await self._delivery.subscribe(CAPACITY_TOPIC, self._is_valid, self._on_announcement, wakes=False)
-
-    def _is_valid(self, author: Address, data: bytes) -> bool:
-        try:
-            announcement = decode_capacity_announcement(data)
-        except MessageRefused:
-            return False
-        return abs(announcement.round - self._ctx.view.round) <= 1 and self._ctx.view.member(author) is not None
-
-    def _on_announcement(self, author: Address, data: bytes) -> None:
-        ctx, announcement = self._ctx, decode_capacity_announcement(data)
-        known = ctx.store.capacities.get(author)
-        if author != ctx.store.me and may_replace(
-            known, announcement, ctx.view.round, is_sealed=ctx.view.phase is Phase.MERGING
-        ):
-            ctx.store.capacities[author] = announcement
-            if known is None or known.capacity_in(ctx.view.round) != announcement.capacity_in(ctx.view.round):
-                ctx.notify_change()
-
-    def _on_report(self, author: Address, data: bytes) -> None:
-        known = self._plans.reports.get(author)
-        report = decode_capacity_announcement(data)
-        changes = self._report_changes.setdefault(self._ctx.view.round, Counter())
-        self._report_changes = {self._ctx.view.round: changes}
-        # While members join, each one changes the others' numbers of paths.
-        changes[author] += report != known and not count_awaited_members(self._ctx.view, self._ctx.config)
-        if changes[author] > MAX_REPORT_CHANGES_PER_ROUND:
-            return
-        self._plans.reports[author] = report
-        if report == known and author != self._ctx.store.me:
-            self._plans.repeat_advice(author)
-        if known is None or known.capacity_in(self._ctx.view.round + 1) != report.next:
-            self._ctx.notify_change()
-
-    async def announce(self) -> None:
-        """Announce this member's capacity in each round for which it has an update, until cancelled."""
+    def refresh(self) -> float:
+        """Bring `announced` and `report` up to date, and return the seconds after which they may change by themselves."""
         ctx = self._ctx
-        while True:
-            changed = ctx.next_change_event()
-            me = ctx.view.member(ctx.store.me)
-            is_ready = me is not None and ready_members(ctx.view, ctx.store) >> me.index & 1
-            is_running = me is not None and ctx.view.phase is not Phase.STOPPED
-            if me is not None and is_running and not ctx.is_mask_setup_round:
-                self._update_announcement()
-                if ctx.tls is not None:
-                    ctx.tls.server.set_uplink_speed(fast=self._outpaces_others())
-                self._report(me.index, is_observer=me.is_observer)
-                is_due = (is_ready or self._is_settling()) and not me.is_observer
-                # It is repeated at the seal, for the members that have joined or connected in the meantime.
-                if is_due and self._sent != (self._latest, ctx.view.phase) and self._should_announce():
-                    self._sent = self._latest, ctx.view.phase
-                    ctx.store.capacities[ctx.store.me] = self._latest
-                    ctx.notify_change()
-                    self._delivery.send_transient(CAPACITY_TOPIC, encode_capacity_announcement(self._latest))
-            with trio.move_on_after(
-                CONNECTION_CHECK_INTERVAL if is_running and self._is_settling() and ctx.tls else math.inf
-            ):
-                await changed.wait()
+        me = ctx.view.member(ctx.store.me)
+        if self.announced is not None and self.announced.capacity_in(ctx.view.round) is None:
+            self.announced = None
+        if me is None or ctx.view.phase is Phase.STOPPED or ctx.is_mask_setup_round:
+            return math.inf
+        self._update_announcement()
+        if ctx.tls is not None:
+            ctx.tls.server.set_uplink_speed(fast=self._outpaces_others())
+        self._update_report(me)
+        if self.announced != self._latest and not me.is_observer:
+            is_due = self._is_settling() or ready_members(ctx.view, ctx.store) >> me.index & 1
+            if is_due and self._should_announce():
+                self.announced = self._latest
+        return CONNECTION_CHECK_INTERVAL if self._is_settling() and ctx.tls else math.inf
 
-    def _report(self, index: int, *, is_observer: bool) -> None:
-        """Tell the coordinator this member's capacity, and repeat that ever more rarely until it is a follower."""
+    def _update_report(self, me: Member) -> None:
+        """Report each change, and repeat the report ever more rarely until this member is a follower."""
         ctx = self._ctx
-        if not (ctx.is_sparse_swarm or is_observer):
-            self._plans.reports.clear()
+        address = _find_coordinator(ctx) if _uses_reports(ctx) else None
+        coordinator = None if address is None else ctx.view.member(address)
+        if coordinator is None or (me.is_observer and coordinator != me):
+            self.report = None
             return
-        coordinator = self._plans.coordinator()
         advice = current_advice(ctx.view, ctx.store)
-        is_received = advice is not None and advice.followers >> index & 1
+        is_received = advice is not None and advice.followers >> me.index & 1
         if is_received:
             self._attempt = -1  # A coordinator that has restarted then gets the report again at once.
         attempt = int(ctx.monotonic_time() - self._started_at).bit_length()
-        is_new = self._reported != (self._latest, coordinator)
-        if coordinator is None or not (is_new or (not is_received and attempt != self._attempt)):
-            return
-        message = encode_capacity_announcement(self._latest)
-        if coordinator == ctx.store.me:
-            self._on_report(coordinator, message)
-        elif is_observer:
-            return
-        else:
-            self._delivery.send_direct(REPORT_TOPIC, message, [coordinator])
-        self._reported = self._latest, coordinator
-        self._attempt = attempt
+        last = self.report
+        is_new = last is None or (last.coordinator, last.announcement) != (coordinator.index, self._latest)
+        if is_new or not (is_received or attempt == self._attempt or ctx.activity.is_idle):
+            self.report = CapacityReport(coordinator.index, self._latest, 0 if last is None else last.attempt + 1)
+            self._attempt = attempt
 
     def _outpaces_others(self) -> bool:
         """Return whether this member's uplink is much faster than the usual one."""
-        announcements = self._ctx.store.capacities | self._plans.reports
+        announcements = self._ctx.store.capacities | (self._ctx.store.reports if _uses_reports(self._ctx) else {})
         classes = [item.next.rate_class for item in announcements.values() if item.next.rate_class is not None]
         return bool(classes) and 1 << (self._latest.next.rate_class or 0) >= MIN_RATE_GAP << median_low(classes)
 
@@ -245,4 +199,79 @@ class CapacityExchange:
         if ctx.tls is None or ctx.view.merged_rounds:
             return None
         direct = [member for member in ctx.view.members if ctx.tls.dialer.path_to(member.address) == "direct"]
-        return direct[0].index if [member.address for member in direct] == [self._plans.coordinator()] else None
+        return direct[0].index if [member.address for member in direct] == [_find_coordinator(ctx)] else None
+
+
+class Coordinator:
+    """The source of `MemberStatus.advice`, which is None unless this member is the coordinator."""
+
+    def __init__(self, context: Context) -> None:
+        self._ctx = context
+        self.advice: PlanAdvice | None = None
+        self._next_advice_at = -math.inf
+        self._merges_at_start = context.view.merged_rounds
+
+    def refresh(self) -> float:
+        """Bring `advice` up to date, and return the seconds after which it may change by itself."""
+        ctx = self._ctx
+        now = ctx.monotonic_time()
+        if now < self._next_advice_at:
+            return self._next_advice_at - now
+        advice = self._choose_advice()
+        is_pause = ctx.store.pace and ctx.view.phase is Phase.COLLECTING and not ready_members(ctx.view, ctx.store)
+        if advice is None:
+            self.advice = None
+        elif advice != self.advice and not is_pause:
+            self.advice = advice
+            self._next_advice_at = now + timeouts.scale_for_load(MIN_ADVICE_INTERVAL)
+        return math.inf
+
+    def _choose_advice(self) -> PlanAdvice | None:
+        """Return the advice for the current round, or None if this member has none to give."""
+        ctx = self._ctx
+        view = ctx.view
+        me = view.member(ctx.store.me)
+        reports = ctx.store.reports
+        if me is None or view.phase is Phase.STOPPED or not reports:
+            return None
+        if not _uses_reports(ctx) or _find_coordinator(ctx) != me.address:
+            return None
+        capacities = {
+            member.index: item.next
+            for member in view.members
+            if (item := reports.get(member.address) or ctx.store.capacities.get(member.address))
+            and item.capacity_in(view.round)
+        }
+        known = self.advice
+        followers = bitmap_of(m.index for m in view.members if m.address in reports and m.index in capacities)
+        if ctx.is_sparse_swarm and view.merged_rounds == self._merges_at_start:
+            capacities = self._with_assumed_paths(capacities, me.index)
+        if known is None and {*capacities.values()} <= {Capacity()} and not self._is_sparse_across_hosts():
+            return None
+        poor, hub = advise(
+            capacities, ctx.plan.expected_roster(), ctx.config.q, me.index if self._may_be_hub() else None
+        )
+        advice = PlanAdvice(view.round, followers, poor, hub)
+        if view.phase is Phase.MERGING and known and known.round == view.round:
+            return advice if known.hub is None and hub is not None else known
+        return advice
+
+    def _with_assumed_paths(self, reported: dict[int, Capacity], own_index: int) -> dict[int, Capacity]:
+        """Return the capacities for the first merge after a start, which cannot wait until all paths are known.
+
+        A missing hub costs far more than a needless one. On a single machine, the members' own assumption does not count.
+        """
+        if not self._is_sparse_across_hosts():
+            return {index: replace(item, relayed_paths=0, relay=0) for index, item in reported.items()}
+        relayed = Capacity(relayed_paths=all_paths(self._ctx), relay=own_index)
+        return {member.index: relayed for member in self._ctx.view.members} | reported
+
+    def _is_sparse_across_hosts(self) -> bool:
+        ctx = self._ctx
+        return ctx.is_sparse_swarm and ctx.tls is not None and ctx.tls.server.has_remote_client
+
+    def _may_be_hub(self) -> bool:
+        ctx = self._ctx
+        sees_updates = ctx.site.trains or ctx.site.roster.current.has_helping_founder(ctx.manifest.contract)
+        has_room = ctx.site.max_storage_mb is None or bytes_for_rounds(ctx) <= ctx.site.max_storage_mb * 1_000_000
+        return sees_updates and has_room and ctx.settings.merge and ctx.tls is not None

@@ -2,7 +2,6 @@
 
 import hashlib
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -12,6 +11,7 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.gain_sums import MODULUS, SUMMAND_SIZE, SummandHistory, min_summands, select_summands, to_summand
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.model_votes import is_vote_open, pending_voters, score_senders, usable_comparisons
+from swarmp2p.core.peer_action_outcomes import record_masked_gain
 from swarmp2p.core.types import Address, bitmap_of
 from swarmp2p.ml.merge.secure_aggregation import derive_pairwise_mask_seed
 
@@ -62,7 +62,7 @@ class GainMasker:
         masked = None
         if self._history.try_add(own, members):
             masked = _mask_gain(offer, view, store.me, {member: known[member] for member in sorted(members)})
-        store.comparisons[store.me] = replace(own, masked=masked) if masked else replace(own, mask_key=b"")
+        record_masked_gain(store, masked)
 
     def _is_comparison_missing(self, view: View, store: LocalState) -> bool:
         """Return whether a member may still join the sum. Only votes have a timeout, so a slow member still counts."""

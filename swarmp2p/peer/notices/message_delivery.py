@@ -26,6 +26,8 @@ from swarmp2p.dataplane.network.interface import Validator, topic_name
 from swarmp2p.dataplane.network.streams import receive_ready_first
 from swarmp2p.peer.context import Context
 
+ROUND_MESSAGES_GOSSIP_TOPIC = "round"
+
 MAX_MESSAGES_TRACKED_FOR_DELIVERY = 512
 """The number of recent messages whose recipients are tracked."""
 GOSSIP_REPEAT_INTERVAL = 30.0
@@ -76,7 +78,6 @@ class MessageDelivery:
 
     def __init__(self, context: Context) -> None:
         self._ctx = context
-        self._send, self._outbox = trio.open_memory_channel[_OutgoingMessage](math.inf)
         self._progress_by_message: OrderedDict[tuple[str, bytes], _DeliveryProgress] = OrderedDict()
         """The delivery progress by topic and message hash. The hash is used because a message has up to 31 KiB."""
         self._handlers: dict[str, Validator] = {}
@@ -92,20 +93,21 @@ class MessageDelivery:
         """
         progress = self._progress_by_message.setdefault((topic, sha256(data).digest()), _DeliveryProgress())
         evict_oldest(self._progress_by_message, MAX_MESSAGES_TRACKED_FOR_DELIVERY)
-        self._send.send_nowait(
-            _OutgoingMessage(topic, data, progress, priority_recipients=frozenset(priority_recipients))
+        self._ctx.jobs.start(
+            self._deliver, _OutgoingMessage(topic, data, progress, priority_recipients=frozenset(priority_recipients))
         )
 
     def send_transient(self, topic: str, data: bytes) -> None:
         """Queue a message that is useful only now for all members, even those that already have it."""
-        self._send.send_nowait(_OutgoingMessage(topic, data, _DeliveryProgress(), stays_valid=False))
+        self._ctx.jobs.start(self._deliver, _OutgoingMessage(topic, data, _DeliveryProgress(), stays_valid=False))
 
     def send_direct(self, topic: str, data: bytes, recipients: Iterable[Address] | None = None) -> None:
         """Queue a transient message for those `recipients` (by default all members) that can be dialed, without
         gossip as a fallback. In a sparse swarm, other members may receive it too.
         """
         recipient_set = None if recipients is None else frozenset(recipients)
-        self._send.send_nowait(
+        self._ctx.jobs.start(
+            self._deliver,
             _OutgoingMessage(
                 topic,
                 data,
@@ -113,7 +115,7 @@ class MessageDelivery:
                 gossip=False,
                 stays_valid=False,
                 recipients=recipient_set,
-            )
+            ),
         )
 
     async def gossip(self, topic: str, data: bytes) -> None:
@@ -140,18 +142,12 @@ class MessageDelivery:
             return valid
 
         self._handlers[topic] = handle_direct
+        if self._ctx.tls is not None:
+            self._ctx.tls.on_message = self._make_dispatcher(trio.lowlevel.current_trio_token())
         gossip = self._ctx.host.subscribe(self._gossip_topic(topic), is_valid)
         with suppress(trio.EndOfChannel):
             while True:
                 receive(*await receive_ready_first(gossip))
-
-    async def run(self) -> None:
-        """Send queued messages and dispatch incoming direct messages until cancelled."""
-        if self._ctx.tls is not None:
-            self._ctx.tls.on_message = self._make_dispatcher(trio.lowlevel.current_trio_token())
-        async with trio.open_nursery() as nursery:
-            async for message in self._outbox:
-                nursery.start_soon(self._deliver, message, nursery)
 
     def _make_dispatcher(self, token: trio.lowlevel.TrioToken) -> MemberMessageHandler:
         def dispatch(member: Address, topic: str, data: bytes) -> bool:
@@ -165,7 +161,7 @@ class MessageDelivery:
 
         return dispatch
 
-    async def _deliver(self, message: _OutgoingMessage, nursery: trio.Nursery) -> None:
+    async def _deliver(self, message: _OutgoingMessage) -> None:
         """Send a message directly to all members that lack it, and gossip it if some are not reached in time.
 
         The time limit is based on `timeouts.MESSAGE`, and slower sends continue in the background.
@@ -185,7 +181,7 @@ class MessageDelivery:
             for members in (others & message.priority_recipients, others) if message.priority_recipients else (others,):
                 done, members = trio.Event(), members - progress.reached - progress.in_flight
                 progress.in_flight |= members
-                nursery.start_soon(self._send_to_members, members, message, done)
+                ctx.jobs.start(self._send_to_members, members, message, done)
                 with trio.move_on_after(timeout):
                     await done.wait()
                 if message.priority_recipients and message.priority_recipients <= progress.reached:

@@ -30,29 +30,28 @@ class _MergedModel:
 
 
 class ModelAnnouncer:
-    """A background task that gossips the CID of each merged model, and polls the chain when another member does."""
+    """The service that gossips the CID of each merged model, and polls the chain when another member does."""
 
     def __init__(self, context: Context, delivery: MessageDelivery) -> None:
         self._ctx = context
         self._delivery = delivery
+        self._merged_rounds = context.view.merged_rounds
         self._models: dict[int, _MergedModel] = {}
         self._unconfirmed: dict[Address, tuple[int, str]] = {}
         """Each author's latest announcement that was ahead of this peer's view of the chain."""
         self._polled_in_round: dict[Address, int] = {}
 
     async def run(self) -> None:
-        """Send and receive announcements until cancelled."""
+        """Receive announcements until cancelled."""
+        await self._delivery.subscribe(MERGED_MODELS_TOPIC, self._is_valid, self._on_announcement)
+
+    def refresh(self) -> None:
+        """Take this member's turn to announce the head, if that has just been merged."""
         ctx = self._ctx
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._delivery.subscribe, MERGED_MODELS_TOPIC, self._is_valid, self._on_announcement)
-            while True:
-                before = ctx.view
-                await ctx.wait_for_new_view()
-                view = ctx.view
-                if view.merged_rounds > before.merged_rounds:
-                    nursery.start_soon(
-                        self._announce, view.head_round, self._track(view.head_round, ctx.cid(view.head))
-                    )
+        view = ctx.view
+        if view.merged_rounds > self._merged_rounds:
+            ctx.jobs.start(self._announce, view.head_round, self._track(view.head_round, ctx.cid(view.head)))
+        self._merged_rounds = view.merged_rounds
 
     def _track(self, round_: int, cid: str) -> _MergedModel:
         model = self._models[round_] = _MergedModel(cid)

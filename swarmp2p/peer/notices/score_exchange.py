@@ -8,18 +8,18 @@ with its masked gain.
 
 import logging
 import math
-from dataclasses import replace
 
 from swarmp2p import timeouts
 from swarmp2p.core.best_model import ScoreComparison, VotingRule, find_outlier
 from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.facts import ScoreFrom
 from swarmp2p.core.model_votes import (
     awaited_summands,
-    cast_vote,
     is_current_comparison,
     should_send_comparison,
     usable_comparisons,
 )
+from swarmp2p.core.peer_action_outcomes import cast_vote, record_own_comparison
 from swarmp2p.core.progress import SCORE_TIMEOUT
 from swarmp2p.core.types import Address, ValidationReportFlag
 from swarmp2p.core.wait_reasons import WaitReason
@@ -27,6 +27,7 @@ from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.gain_masking import GainMasker
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
+from swarmp2p.peer.state.peer_state import record_fact
 from swarmp2p.peer.status.score_warnings import describe_outlier
 
 _log = logging.getLogger(__name__)
@@ -50,9 +51,6 @@ class ScoreExchange:
         self._rule = VotingRule(context.config.f, is_strict, terms.only_votes, terms.asks_for_sums)
         self._masker = GainMasker(terms.initial_members, context.config.f)
         self._answered_at: dict[Address, float] = {}
-        earlier = context.experiment.earlier
-        context.store.is_new_to_vote = context.view.merged_rounds > 0 or earlier.initial is not None
-        context.store.votes_on_initial_model = earlier.needs_vote
 
     async def run(self) -> None:
         """Receive the other members' comparisons until cancelled."""
@@ -71,13 +69,10 @@ class ScoreExchange:
             return
         comparison = self._rule.limit(decode_score_comparison(data))
         known = store.comparisons.get(author)
-        if known is not None and replace(known, masked=None) == comparison:  # The later message has overtaken this one.
-            comparison = known
-        is_repeated = known == comparison
-        self._record(author, comparison)
-        if is_repeated:
+        record_fact(self._ctx, ScoreFrom(author, comparison))
+        self._send_news()
+        if store.comparisons[author] == known:
             self._answer(author, comparison)
-        self._ctx.notify_change()
 
     def _answer(self, member: Address, repeated: ScoreComparison) -> None:
         """Send this member's comparison again to one that is waiting, and may have restarted since it got it."""
@@ -98,9 +93,9 @@ class ScoreExchange:
         mask_key = self._masker.offer(gain if self._may_contribute() and not is_repeated else None)
         own = ScoreComparison(view.head_round, view.best_round, gain, max(1, store.weight), loss, mask_key)
         disclosed = self._rule.disclose(own, is_record=is_record)
-        store.needs_scores = not self._rule.follows_own_score(disclosed)
-        store.wait.score_timeout = timeouts.adapt(SCORE_TIMEOUT)
-        self._record(store.me, disclosed)
+        needs_scores = not self._rule.follows_own_score(disclosed)
+        record_own_comparison(store, disclosed, needs_scores=needs_scores, timeout=timeouts.adapt(SCORE_TIMEOUT))
+        self._send_news()
 
     def _may_contribute(self) -> bool:
         """Return whether this member's gain may enter a sum. An inherited model may have had one in its own contract."""
@@ -109,10 +104,6 @@ class ScoreExchange:
         has_budget = site.learner.capabilities.privacy_budget is not None
         keeps_gain = site.disclosure.only_votes or has_budget or ctx.is_nested
         return self._rule.sums_gains and not keeps_gain and ctx.view.head_round > 0
-
-    def _record(self, author: Address, comparison: ScoreComparison) -> None:
-        self._ctx.store.comparisons[author] = comparison
-        self._send_news()
 
     def _send_news(self) -> None:
         store = self._ctx.store

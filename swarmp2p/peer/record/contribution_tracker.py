@@ -19,14 +19,14 @@ MAX_ATTEMPTS_TO_COUNT_VOTES = 3
 
 
 class ContributionTracker:
-    """A background task that follows the local record, so that it sends the chain no requests during the rounds."""
+    """A counter that follows the local record, so that it sends the chain no requests during the rounds."""
 
-    def __init__(self, context: Context, roles: KnownRoles) -> None:
+    def __init__(self, context: Context) -> None:
         self._ctx = context
-        self._roles = roles
         self._counter = MergeCounter(context.site.home.path, context.manifest, context.contract, saves=True)
         self._lock = trio.Lock()
         self._attempts_to_count_votes = 0
+        self._counted_round = 0
         self._completed_round = 0
         self._head_round_at_start = context.view.head_round
         self._has_checked_invitees = False
@@ -40,19 +40,22 @@ class ContributionTracker:
         ctx = self._ctx
         summary = ctx.experiment.summarize(view or ctx.contract_view)
         tally = summary.count_contributions(summary.latest)
-        return self._roles.list_contributions(summary, tally, ctx.manifest, ctx.hooks.member_names(), invitees)
+        roles = KnownRoles(ctx.store.roles)
+        return roles.list_contributions(summary, tally, ctx.manifest, ctx.hooks.member_names(), invitees)
 
-    async def run(self) -> None:
-        """Count each new merge, until cancelled."""
+    def refresh(self) -> None:
+        if self._find_uncounted_view() is not None:
+            self._ctx.jobs.request(self._count_new_merge)
+
+    def _find_uncounted_view(self) -> View | None:
         ctx = self._ctx
-        counted_round = 0
-        while True:
-            view = ctx.record.view if isinstance(ctx.contract, SwarmContract) else ctx.view
-            if view is None or view.head_round == counted_round:
-                await ctx.wait_for_change()
-            else:
-                counted_round = view.head_round
-                await self._count(view, asks_chain=False)
+        view = ctx.record.view if isinstance(ctx.contract, SwarmContract) else ctx.view
+        return None if view is None or view.head_round == self._counted_round else view
+
+    async def _count_new_merge(self) -> None:
+        if (view := self._find_uncounted_view()) is not None:
+            self._counted_round = view.head_round
+            await self._count(view, asks_chain=False)
 
     async def complete(self) -> None:
         """Count up to the head, even if the record lacks the last rounds."""

@@ -12,13 +12,14 @@ from swarmp2p.common.caches import evict_oldest
 from swarmp2p.common.home import EQUIVOCATION_EVIDENCE_FOLDER
 from swarmp2p.common.identity import keccak256, recover_address
 from swarmp2p.common.journal import CrashRecoveryJournal
+from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Announce, Sign, Sync
 from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.messages import Attestation, Claim, Hint, RoundMessage, Signed
 from swarmp2p.core.model_slices import chunk_range_of_slice
-from swarmp2p.core.types import Address, Digest
+from swarmp2p.core.types import NO_DIGEST, Address, Digest
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, slice_digest
 from swarmp2p.dataplane.network.interface import Stream
 from swarmp2p.dataplane.network.messages import (
@@ -34,8 +35,8 @@ from swarmp2p.dataplane.network.messages import (
 )
 from swarmp2p.money.misconduct_proofs import save_proof_if_equivocating
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.notices.message_delivery import MessageDelivery
-from swarmp2p.peer.state.peer_state import PeerState
+from swarmp2p.peer.notices.message_delivery import ROUND_MESSAGES_GOSSIP_TOPIC, MessageDelivery
+from swarmp2p.peer.state.peer_state import PeerState, record_fact
 
 _log = logging.getLogger(__name__)
 
@@ -46,7 +47,6 @@ MAX_CACHED_CHUNK_HASH_LISTS = 64
 
 A round has at most 16 slices, and each has a single digest if all members are honest.
 """
-ROUND_MESSAGES_GOSSIP_TOPIC = "round"
 ATTESTATION_PRIORITY_RECIPIENT_COUNT = 2
 """The number of members, from the start of the worker order, that get an attestation before all others do."""
 MEMBERS_QUERIED_PER_MESSAGE_SYNC = 2
@@ -97,8 +97,7 @@ class RoundMessageInbox:
         if current is not None and (current.round, current.inputs) == (body.round, body.inputs):
             if not current.is_valid_for_round(body):
                 return
-            if current.add(message):
-                self._peer.notify_change()
+            record_fact(self._peer, message)
             self._check_for_contradiction(current, message)
         elif body.round >= self._peer.view.round:
             self._early_messages[message] = None
@@ -118,7 +117,7 @@ class RoundMessageInbox:
             return
         chunks = chunk_range_of_slice(claim.slice, current.k, self._peer.config.chunks)
         if len(leaf_list) == HASH_SIZE * len(chunks) and slice_digest(leaf_list) == claim.digest:
-            current.slice_lists[claim.digest] = leaf_list
+            peer_action_outcomes.record_model_slice_chunk_hashes(current, claim.digest, leaf_list)
 
     def _check_for_contradiction(self, current: RoundMergeState, message: Signed) -> None:
         inputs, signer = message.body.inputs, message.signer
@@ -138,17 +137,15 @@ class RoundMessageInbox:
         current = self._peer.store.round
         if current is None:
             return False
-        current.leaf_lists.update(
-            member.index
-            for member in current.members
-            if member.index not in current.leaf_lists and self._has_leaf_list(member.digest)
-        )
+        for member in current.members:
+            if member.index not in current.leaf_lists and self._has_leaf_list(member.digest):
+                peer_action_outcomes.record_update_chunk_hashes(current, member.index)
         own_messages: Sequence[tuple[RoundMessage, bytes]] = ()
         if self._restored_round is not current:
             self._restored_round = current
             own_messages = self._journal.messages(current.round, current.inputs)
             for body, signature in own_messages:
-                current.add(Signed(body, self._peer.store.me, signature), own=True)
+                peer_action_outcomes.record_own_message(current, Signed(body, self._peer.store.me, signature))
         early, self._early_messages = self._early_messages, OrderedDict()
         for message in early:
             self.receive(message)
@@ -161,9 +158,15 @@ class RoundMessageInbox:
 
 
 class RoundMessenger:
-    """The handlers that sign and send this member's messages about a round's merge, and request those of other members."""
+    """The handlers that sign and send this member's messages about a round's merge, and request those of other members.
 
-    def __init__(self, context: Context, delivery: MessageDelivery) -> None:
+    `on_update_announced` receives the author and the hint of each update that is about to be submitted.
+    """
+
+    def __init__(
+        self, context: Context, delivery: MessageDelivery, on_update_announced: Callable[[Address, Hint], None]
+    ) -> None:
+        self._on_update_announced = on_update_announced
         self._ctx = context
         self._delivery = delivery
         self._count_at_last_sync = 0
@@ -196,7 +199,7 @@ class RoundMessenger:
         await trio.to_thread.run_sync(ctx.site.home.journal.record_signature, body, signature)
         message = Signed(body, ctx.site.key.address, signature)
         if ctx.store.round is not None:
-            ctx.store.round.add(message, own=True)
+            peer_action_outcomes.record_own_message(ctx.store.round, message)
         self._send(message, self._finalizers() if isinstance(body, Attestation) else ())
 
     async def announce(self, action: Announce) -> None:
@@ -249,10 +252,12 @@ class RoundMessenger:
 
     def _on_message(self, author: Address, data: bytes) -> None:
         message = decode_round_message_or_notification(data)
-        if isinstance(message, Hint):
+        if not isinstance(message, Hint):
+            self.inbox.receive(Signed(message.body, author, message.signature), message.leaves)
+        elif message.digest == NO_DIGEST:
             self._ctx.contract.look()
         else:
-            self.inbox.receive(Signed(message.body, author, message.signature), message.leaves)
+            self._on_update_announced(author, message)
 
     def _is_valid(self, author: Address, data: bytes) -> bool:
         """Return whether a message is well formed, current, and sent and signed by a member."""
@@ -265,7 +270,7 @@ class RoundMessenger:
         if member is None or not member.status.enrolled:
             return False
         if isinstance(message, Hint):
-            return message.round >= view.round
+            return message.round == view.round or (message.round > view.round and message.digest == NO_DIGEST)
         in_time = view.round <= message.body.round <= view.round + 1
         return in_time and self._signer(message.body, message.signature) == author
 

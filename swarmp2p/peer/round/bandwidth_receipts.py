@@ -9,13 +9,13 @@ Nothing depends on receipts. A lost one only makes a number in `swarmp2p meter` 
 import logging
 import sqlite3
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
 import trio
 
 from swarmp2p.common.damaged_files import find_database_damage, set_database_aside
 from swarmp2p.common.home import DOWNLOAD_RECEIPTS_DB_FILE
+from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import MessageRefused, QuotaExceeded, SwarmError
 from swarmp2p.core.messages import Receipt
 from swarmp2p.core.types import Address, Phase
@@ -32,6 +32,7 @@ from swarmp2p.money.bandwidth_receipts import (
 )
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
+from swarmp2p.peer.state.jobs import Jobs
 from swarmp2p.peer.storage_limit import has_room_for_receipts
 
 TRANSFER_RECEIPTS_TOPIC = "receipts"
@@ -86,7 +87,11 @@ class TransferReceiptExchange:
     def __init__(self, context: Context, delivery: MessageDelivery) -> None:
         self._ctx = context
         self._delivery = delivery
-        self._send, self._incoming = trio.open_memory_channel[list[SignedTransferReceipt]](MAX_QUEUED_RECEIPT_MESSAGES)
+        self._jobs = Jobs()
+        """The signing and the storing, whose errors end only this exchange."""
+        self._store: TransferReceiptStore | None = None
+        self._incoming: list[list[SignedTransferReceipt]] = []
+        self._last_view: View | None = None
         self._round = context.view.round
         self._received_before_round: dict[Address, int] = dict(context.fetcher.received)
         """The bytes received from each member before the current round."""
@@ -99,20 +104,17 @@ class TransferReceiptExchange:
         """Exchange signed records of received bytes (receipts) with other members until cancelled. An unusable receipts
         file ends this task, but not the peer.
         """
-        store: TransferReceiptStore | None = None
         try:
-            store = await self._open_store()
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._issue_receipts, store)
-                nursery.start_soon(self._store_incoming, store)
+            self._store = await self._open_store()
+            async with self._jobs.open():
                 await self._delivery.subscribe(TRANSFER_RECEIPTS_TOPIC, self._is_valid, self._on_message)
         except* (SwarmError, sqlite3.Error, OSError) as errors:
             _log.warning(
                 "Stopped recording bandwidth receipts (signed records of data transfers): %s", errors.exceptions[0]
             )
         finally:
-            if store is not None:
-                store.close()
+            if self._store is not None:
+                self._store.close()
 
     async def _open_store(self) -> TransferReceiptStore:
         """Open the receipt store, retrying while the disk is full. A damaged one is replaced."""
@@ -144,20 +146,25 @@ class TransferReceiptExchange:
 
     # Outgoing
 
-    async def _issue_receipts(self, store: TransferReceiptStore) -> None:
-        ctx = self._ctx
-        while True:
-            view, received = ctx.view, dict(ctx.fetcher.received)
-            if view.round != self._round and view.phase is not Phase.STOPPED:
-                await self._wait_for_training_phase()
-            if view.round != self._round or view.phase is Phase.STOPPED:
-                await self._sign(store, received)
-            if view.round != self._round:
-                self._round, self._received_before_round = view.round, received
-                self._signed_bytes.clear()
-                await self._compact(store)
-            while view is ctx.view:
-                await ctx.wait_for_new_view()
+    def refresh(self) -> None:
+        """Issue receipts if a round has ended, and for each new view of a stopped swarm."""
+        view = self._ctx.view
+        if view is not self._last_view and (view.round != self._round or view.phase is Phase.STOPPED):
+            self._jobs.request(self._issue_receipts)
+        self._last_view = view
+
+    async def _issue_receipts(self) -> None:
+        ctx, store = self._ctx, self._store
+        assert store is not None
+        view, received = ctx.view, dict(ctx.fetcher.received)
+        if view.round != self._round and view.phase is not Phase.STOPPED:
+            await self._wait_for_training_phase()
+        if view.round != self._round or view.phase is Phase.STOPPED:
+            await self._sign(store, received)
+        if view.round != self._round:
+            self._round, self._received_before_round = view.round, received
+            self._signed_bytes.clear()
+            await self._compact(store)
 
     async def _wait_for_training_phase(self) -> None:
         """Wait briefly for a moment at which the members are neither merging nor loading a model."""
@@ -214,19 +221,21 @@ class TransferReceiptExchange:
     # Incoming
 
     def _on_message(self, author: Address, data: bytes) -> None:
-        with suppress(trio.WouldBlock):
-            self._send.send_nowait(
-                [SignedTransferReceipt(body, author, signature) for body, signature in decode_transfer_receipts(data)]
-            )
+        if len(self._incoming) < MAX_QUEUED_RECEIPT_MESSAGES:
+            signed = decode_transfer_receipts(data)
+            self._incoming.append([SignedTransferReceipt(body, author, signature) for body, signature in signed])
+            self._jobs.request(self._store_incoming)
 
-    async def _store_incoming(self, store: TransferReceiptStore) -> None:
+    async def _store_incoming(self) -> None:
         """Store other members' traffic receipts, except those whose signer, or the member that served the data, has
         since left the swarm.
         """
-        async for receipts in self._incoming:
+        assert self._store is not None
+        while self._incoming:
+            receipts = self._incoming.pop(0)
             members = self._members()
             current = [receipt for receipt in receipts if {receipt.client, receipt.body.server} <= members]
-            await self._write(store, current)
+            await self._write(self._store, current)
 
     def _is_valid(self, author: Address, data: bytes) -> bool:
         """Return whether all receipts in a message are plausible and signed by its author.

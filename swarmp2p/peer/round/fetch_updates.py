@@ -19,7 +19,7 @@ from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.interface import Target
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.transfer.update_forwarding import fetch_from_forwarder
+from swarmp2p.peer.transfer.prefetch import fetch_from_forwarder
 
 
 class ModelUpdateFetcher:

@@ -9,6 +9,7 @@ import logging
 
 import trio
 
+from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.chain_view import Member
 from swarmp2p.core.types import Digest
 from swarmp2p.ml.disclosure.update_rows import RowReport
@@ -38,7 +39,7 @@ class FewRowsCheck:
     def on_data_ran_out(self) -> None:
         """Record that the member has had no rows at all, which shows that they come and go."""
         self._has_had_none = True
-        self._ctx.store.sit_out_reason = ""
+        peer_action_outcomes.record_lack_of_rows(self._ctx.store, "")
 
     @property
     def has_always_sat_out(self) -> bool:
@@ -100,8 +101,7 @@ class FewRowsCheck:
     def _record(self, reason: str) -> None:
         if reason == self._ctx.store.sit_out_reason:
             return
-        self._ctx.store.sit_out_reason = reason
-        self._ctx.notify_change()
+        self._ctx.record_outcome(peer_action_outcomes.record_lack_of_rows, self._ctx.store, reason)
         if reason:  # On a device, this recurs between any two updates.
             _log.log(logging.INFO if self._has_warned else logging.WARNING, "This member sits out, because %s", reason)
             self._has_warned = True
@@ -109,11 +109,10 @@ class FewRowsCheck:
     async def _compare_weights(self, report: RowReport) -> bool:
         """Return whether the swarm is weighted by rows, once the members for which round 1 waits have stated a weight.
 
-        Other members with the weight 1 wait here too, so they state it in a role notice instead of an update.
+        Other members with the weight 1 wait here too, so they state it in a role instead of an update.
         """
         ctx = self._ctx
-        ctx.store.has_unit_weight = True
-        ctx.notify_change()
+        ctx.record_outcome(peer_action_outcomes.record_unit_weight, ctx.store)
         deadline = trio.current_time() + ctx.config.collect_timeout
         while True:
             others = [member for member in ctx.view.members if member.address != ctx.store.me]

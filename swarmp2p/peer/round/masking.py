@@ -78,7 +78,7 @@ class SecureAggregationMasker:
         ctx = self._ctx
         await trio.lowlevel.checkpoint()
         partners = read_masking_partners(ctx.site.home.path, ctx.manifest.contract, ctx.site.roster.current)
-        ctx.store.masking_partners = frozenset(partners)
+        peer_action_outcomes.record_masking_partners(ctx.store, partners)
         file = os.fdopen(os.dup(weights.fileno()), "rb")
         exclude_descriptor_from_forks(file.fileno())
         key = X25519PrivateKey.generate()

@@ -86,8 +86,7 @@ class LocalUpdateTrainer:
             self._sit_out()
             return
         if ctx.store.sits_out_until is not None:
-            ctx.store.sits_out_until = None
-            ctx.notify_change()
+            ctx.record_outcome(peer_action_outcomes.record_sitting_out, ctx.store, None)
         ctx.report_step("train", round_)
         is_over = members_that_end_training(ctx.view, ctx.store)  # If the vote to stop fails, the model stays as it is.
         batches = await self._train_interval(action.base, round_) if may_train and not is_over else 0
@@ -133,8 +132,7 @@ class LocalUpdateTrainer:
         self._forgetting.record(round_, score, has_ended_loop=learner.capabilities.has_ended_loop)
         has_others = ctx.view.active & ~(1 << me.index)
         if self._forgetting.must_end_training and has_others:
-            ctx.store.end_requests[ctx.store.me] = ctx.view.ballot
-            ctx.notify_change()
+            ctx.record_outcome(peer_action_outcomes.record_end_request, ctx.view, ctx.store)
 
     async def _check_earlier_spending(self) -> None:
         """Repeat the check of the peer's start, because a restored home learns the latest roster only from others."""
@@ -162,7 +160,8 @@ class LocalUpdateTrainer:
         if ctx.store.sits_out_until is None and not ctx.store.sit_out_reason:
             _log.info("This member has no new data, so it sits out until its weight is positive")
         ctx.site.learner.state.on_batches_consumed()
-        ctx.store.sits_out_until = ctx.monotonic_time() + max(NEW_DATA_POLL_INTERVAL, ctx.store.pace / 60)
+        until = ctx.monotonic_time() + max(NEW_DATA_POLL_INTERVAL, ctx.store.pace / 60)
+        peer_action_outcomes.record_sitting_out(ctx.store, until)
 
     async def step_ahead_residual(self) -> Path | None:
         """Return the path of the next update's residual if training should start from a share of it, or else None."""
@@ -240,7 +239,7 @@ class LocalUpdateTrainer:
             with self._discard_if_invalid(base):
                 written = await ctx.site.learner.call(lambda _: self._write(writer, scratch))
             if writer.has_trained:  # A finished member's scores keep the weight of its data.
-                ctx.store.weight = weight
+                peer_action_outcomes.record_weight(ctx.store, weight)
             if isinstance(written, HeldUpdate):
                 written = await self._release(written, writer, scratch)
             is_limited = writer.size_check.is_limited
@@ -259,7 +258,7 @@ class LocalUpdateTrainer:
 
     async def _release(self, held: HeldUpdate, writer: UpdateWriter, scratch: ScratchFiles) -> WrittenUpdate:
         """Compare an unusually large update with the other members', and write it, scaled down if necessary."""
-        others = await self._sizes.ask()
+        others = await self._sizes.ask(self._ctx.wait_for_change)
 
         def finish(learner: Learner) -> WrittenUpdate:
             try:

@@ -4,6 +4,7 @@ from typing import Protocol
 
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config, PeerSettings
+from swarmp2p.core.facts import Fact, step
 from swarmp2p.core.local_state import LocalState
 
 
@@ -22,3 +23,9 @@ class PeerState(Protocol):
 
     def notify_change(self) -> None:
         """Signal that the peer's state has changed, so that `decide_peer_actions` must run again."""
+
+
+def record_fact(peer: PeerState, fact: Fact) -> None:
+    """Take a fact into a peer's local state, and make the peer choose its actions again if the fact calls for that."""
+    if step(peer.view, peer.store, peer.config, fact, peer.monotonic_time()):
+        peer.notify_change()

@@ -133,7 +133,7 @@ class IsolationMonitor:
         elapsed = self._reminder.check(bool(reasons) or None, now)
         self.reasons = reasons if self.reasons or elapsed is not None else ()
         if elapsed is not None:
-            text = replace_addresses(ctx, " ".join(reasons))
+            text = replace_addresses(" ".join(reasons), ctx.name_of)
             _log.warning("%s (still trying to connect to other members after %s)", text, format_duration(elapsed))
         return bool(self.reasons)
 

@@ -42,7 +42,7 @@ def list_problems(ctx: Context, status: Status, wait: WaitReport | None) -> list
         or " ".join(status.diagnosis)
     )
     if cause:
-        return [replace_addresses(ctx, cause)]
+        return [replace_addresses(cause, ctx.name_of)]
     last_round = None if status.round_seconds is None else sum(status.round_seconds.values())
     problems = [
         describe_missed_rounds(view, ctx.store, status.last_error) if ctx.site.trains else "",

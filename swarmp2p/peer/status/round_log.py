@@ -5,10 +5,9 @@ is about to end.
 """
 
 import logging
+import math
 import re
 from collections.abc import Callable, Mapping
-
-import trio
 
 from swarmp2p.common.durations import format_duration
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
@@ -17,8 +16,10 @@ from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.local_state import LocalState, RoundMergeState
 from swarmp2p.core.progress import WorkPhase
-from swarmp2p.core.types import Bitmap, Phase, UpdateObjectionReason, bitmap_of
-from swarmp2p.peer.context import Context
+from swarmp2p.core.training_summary import TrainingSummary
+from swarmp2p.core.types import Address, Bitmap, Phase, UpdateObjectionReason, bitmap_of
+from swarmp2p.dataplane.network.interface import Host
+from swarmp2p.peer.state.peer_state import PeerState
 from swarmp2p.peer.status.status_text import format_members
 from swarmp2p.peer.status.work_timer import WorkTimer
 
@@ -105,7 +106,8 @@ def _unreachable_update_warning(count: int) -> str:
 MEMBERSHIP_EXPIRY_NOTICE_PERIOD = 14 * SECONDS_PER_DAY
 """Seconds before a membership expires from which reminders are logged."""
 LOG_MESSAGE_POLL_INTERVAL = 10.0
-"""The maximum number of seconds between checks for messages to log."""
+"""Seconds between two checks for messages to log while the view stays the same."""
+
 _MEMBERSHIP_RENEWAL_HINT = (
     "Ask for a new invitation and pass it to `swarmp2p join`. In a swarm from `create` or `swarmp2p fleet`, the founder "
     "instead calls extend_memberships() or runs `swarmp2p fleet --extend DAYS`. The peer can keep running meanwhile"
@@ -248,44 +250,56 @@ def _members_objecting_to_update(
     return bitmap_of(member.index for member in members if member is not None)
 
 
-def replace_addresses(ctx: Context, text: str) -> str:
+def replace_addresses(text: str, name_of: Callable[[Address], str]) -> str:
     """Return `text` with the members' names in place of their addresses."""
-    return re.sub(r"\b0x([0-9a-f]{40})\b", lambda found: ctx.name_of(bytes.fromhex(found[1])), text)
+    return re.sub(r"\b0x([0-9a-f]{40})\b", lambda found: name_of(bytes.fromhex(found[1])), text)
 
 
-def _is_hindered(ctx: Context, error: SwarmError | None) -> bool:
-    """Return whether a problem that is reported separately keeps this member from submitting, whatever its speed."""
-    has_own_error = not isinstance(error, ContentUnavailable | None)
-    return has_own_error or not ctx.host.connected() or bool(_explain_skipped_submission(ctx.view, ctx.store))
+class RoundLog:
+    """The log of each round's outcome, and of the warnings about missed rounds and expiry."""
 
+    def __init__(
+        self,
+        peer: PeerState,
+        host: Host,
+        timer: WorkTimer,
+        name_of: Callable[[Address], str],
+        summarize: Callable[[], TrainingSummary],
+    ) -> None:
+        self._peer = peer
+        self._host = host
+        self._timer = timer
+        self._name_of = name_of
+        self._rounds = RoundSummarizer()
+        self._expiry = MembershipExpiryReminder()
+        self._missed_rounds = MissedRoundTracker()
+        self._summarize = summarize
+        self._checked_view = peer.view
+        self._checked_at = -math.inf
 
-async def log_round_outcomes(
-    context: Context, current_error: Callable[[], SwarmError | None], timer: WorkTimer
-) -> None:
-    """Log the outcome of each round, and warnings about missed rounds and expiry, until cancelled.
-
-    `current_error` returns the unresolved error of the peer's latest action, if any.
-    """
-    ctx, rounds, expiry, missed_rounds = context, RoundSummarizer(), MembershipExpiryReminder(), MissedRoundTracker()
-    suspended = ctx.view.out
-    while True:
-        error = current_error()
-        merges = ctx.summarize().rounds
-        if summary := rounds.check(ctx.view, ctx.store, merges, str(error or "")):
-            _log.log(logging.WARNING if rounds.should_warn else logging.INFO, "%s", replace_addresses(ctx, summary))
-        if newly_suspended := ctx.view.out & ~suspended:
-            names = replace_addresses(ctx, format_members(ctx.view, newly_suspended))
+    def check(self, error: SwarmError | None, now: float, *, may_train: bool) -> None:
+        """Log what is due at the Unix time `now`. `error` is the latest action's unresolved one, if any."""
+        view = self._peer.view
+        store = self._peer.store
+        if view is self._checked_view and abs(now - self._checked_at) < LOG_MESSAGE_POLL_INTERVAL:
+            return
+        newly_suspended = view.out & ~self._checked_view.out
+        self._checked_view = view
+        self._checked_at = now
+        merges = self._summarize().rounds
+        if summary := self._rounds.check(view, store, merges, str(error or "")):
+            level = logging.WARNING if self._rounds.should_warn else logging.INFO
+            _log.log(level, "%s", replace_addresses(summary, self._name_of))
+        if newly_suspended:
+            names = replace_addresses(format_members(view, newly_suspended), self._name_of)
             _log.warning(
-                "Secure aggregation failed in round %d, so the next rounds do not wait for %s",
-                merges + 1,
-                names,
+                "Secure aggregation failed in round %d, so the next rounds do not wait for %s", merges + 1, names
             )
-        suspended = ctx.view.out
-        warnings = [expiry.check(ctx.view.member(ctx.store.me), ctx.clock())]
-        if ctx.may_train:
-            hindered = _is_hindered(ctx, error)
-            warnings.append(missed_rounds.check(ctx.view, ctx.store, timer.seconds, ctx.clock(), hindered))
+        warnings = [self._expiry.check(view.member(store.me), now)]
+        if may_train:
+            # These problems keep a member from submitting whatever its speed, and are reported separately.
+            has_own_error = not isinstance(error, ContentUnavailable | None)
+            is_hindered = has_own_error or not self._host.connected() or bool(_explain_skipped_submission(view, store))
+            warnings.append(self._missed_rounds.check(view, store, self._timer.seconds, now, is_hindered))
         for warning in filter(None, warnings):
             _log.warning("%s", warning)
-        with trio.move_on_after(LOG_MESSAGE_POLL_INTERVAL):
-            await ctx.wait_for_new_view()

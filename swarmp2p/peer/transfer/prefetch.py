@@ -1,4 +1,4 @@
-"""Prefetching of updates and merged slices before the round needs them.
+"""Prefetching of updates and merged slices before the round needs them, and forwarding of updates (`core.merge_plan`).
 
 This module only improves speed. `decide_peer_actions` does not know about it, and a round completes without it.
 """
@@ -13,7 +13,7 @@ import trio
 
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core import peer_action_outcomes
-from swarmp2p.core.errors import MessageRefused, SwarmError
+from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.local_state_updates import excluded_updates_bitmap
 from swarmp2p.core.merge_plan import MergePlan
@@ -21,14 +21,14 @@ from swarmp2p.core.messages import Hint
 from swarmp2p.core.model_slices import chunk_range_of_slice, contiguous_ranges
 from swarmp2p.core.pacing import longest_wait_for_planned_transfers
 from swarmp2p.core.round_rules import count_awaited_members
-from swarmp2p.core.types import CHUNK_SIZE, NO_DIGEST, Address, Bitmap, Digest, Phase
+from swarmp2p.core.types import CHUNK_SIZE, Address, Bitmap, Digest, Phase
+from swarmp2p.dataplane.content.exchange.forwarding import ArrivingFile, forwarded_file_id
 from swarmp2p.dataplane.content.interface import PartialFileWithOptionalMethods, Target
 from swarmp2p.dataplane.content.unixfs import chunk_count
-from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
+from swarmp2p.dataplane.network.messages import encode_change_notification
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.notices.message_delivery import MessageDelivery
+from swarmp2p.peer.notices.message_delivery import ROUND_MESSAGES_GOSSIP_TOPIC, MessageDelivery
 from swarmp2p.peer.state.model_files import in_progress_merge_slice_id, incomplete_merged_model_name
-from swarmp2p.peer.transfer.update_forwarding import fetch_from_forwarder
 
 _log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ def _was_overtaken(leader: Address, current: RoundMergeState, key: MergedModelSl
 
 
 class ModelSliceStreamer:
-    """A background task that downloads each slice of the merged model from the member that computes it (its leader),
+    """The downloader of each slice of the merged model from the member that computes it (its leader),
     while that member is still merging it.
     """
 
@@ -78,30 +78,25 @@ class ModelSliceStreamer:
         self._downloads: dict[MergedModelSliceKey, _ModelSliceDownload] = {}
         self._assembly_lock, self._cached_assembly = trio.Lock(), dict[str, PartialFileWithOptionalMethods]()
 
-    async def run(self) -> None:
-        """Download the slices of each round's merged model from the members that compute them, as soon as the round is
-        closed to further updates, until cancelled.
-        """
-        if self._ctx.tls is None:
+    def refresh(self) -> None:
+        """Start the downloads of a sealed round, and cancel those that are no longer needed."""
+        ctx = self._ctx
+        current = ctx.store.round
+        if ctx.tls is None:
             return
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._report_progress)
-            while True:
-                changed, current = self._ctx.next_change_event(), self._ctx.store.round
-                for key, download in list(self._downloads.items()):
-                    if not self._is_still_needed(key[0]):
-                        download.scope.cancel()
-                        del self._downloads[key]
-                    elif (
-                        current is not None
-                        and not download.is_from_helper
-                        and _was_overtaken(download.leader, current, key, self._ctx.config.q)
-                    ):
-                        download.scope.cancel()
-                self._start_downloads(nursery)
-                await changed.wait()
+        for key, download in list(self._downloads.items()):
+            if not self._is_still_needed(key[0]):
+                download.scope.cancel()
+                del self._downloads[key]
+            elif (
+                current is not None
+                and not download.is_from_helper
+                and _was_overtaken(download.leader, current, key, ctx.config.q)
+            ):
+                download.scope.cancel()
+        self._start_downloads()
 
-    def _start_downloads(self, nursery: trio.Nursery) -> None:
+    def _start_downloads(self) -> None:
         current = self._ctx.store.round
         latest_by_leader: dict[Address, _ModelSliceDownload] = {}
         for key, leader in self._slices_to_stream().items():
@@ -112,22 +107,21 @@ class ModelSliceStreamer:
                 self._downloads[key] = _ModelSliceDownload(
                     leader, latest_by_leader.get(leader), is_from_helper=self._ctx.plan.merge_plan().helper is not None
                 )
-                nursery.start_soon(self._stream_slice, key, current, self._downloads[key])
+                self._ctx.jobs.start(self._stream_slice, key, current, self._downloads[key])
+                self._ctx.jobs.request(self._report_progress)
             latest_by_leader[leader] = self._downloads[key]
 
     async def _report_progress(self) -> None:
-        """Record that merged chunks keep arriving, which postpones a failover, until cancelled."""
+        """Record that merged chunks keep arriving, which postpones a failover, until the merge is over."""
         ctx = self._ctx
-        while True:
-            await ctx.wait_for_new_view()
-            while ctx.view.phase is Phase.MERGING:
-                before = self._chunks_received()
-                await trio.sleep(max(MIN_PROGRESS_INTERVAL, ctx.settings.leader_timeout / 10))
-                if ctx.store.round is not None and self._chunks_received() > before:
-                    outcome = peer_action_outcomes.record_merged_chunks_arriving
-                    ctx.record_outcome(
-                        outcome, ctx.store.round, ctx.config, ctx.settings.leader_timeout, ctx.monotonic_time()
-                    )
+        while ctx.view.phase is Phase.MERGING:
+            before = self._chunks_received()
+            await trio.sleep(max(MIN_PROGRESS_INTERVAL, ctx.settings.leader_timeout / 10))
+            if ctx.store.round is not None and self._chunks_received() > before:
+                outcome = peer_action_outcomes.record_merged_chunks_arriving
+                ctx.record_outcome(
+                    outcome, ctx.store.round, ctx.config, ctx.settings.leader_timeout, ctx.monotonic_time()
+                )
 
     def _chunks_received(self, leader: Address | None = None) -> int:
         """Return the number of this round's merged chunks that have arrived from one leader, or from all."""
@@ -254,10 +248,6 @@ class ModelSliceStreamer:
                 return
 
 
-MODEL_UPDATE_ANNOUNCEMENT_TOPIC = "updates"
-"""The message topic on which members announce updates that they are about to submit to the chain."""
-
-
 class PrefetchQuota:
     """The budget of chunks of other members' model updates that may be downloaded before the round's set of updates is
     final, granted first come, first served.
@@ -287,7 +277,7 @@ class PrefetchQuota:
 
 
 class ModelUpdatePrefetcher:
-    """A background task that fetches the parts of other members' updates that this member will probably merge."""
+    """The downloader of the parts of other members' updates that this member will probably merge."""
 
     def __init__(self, context: Context, delivery: MessageDelivery) -> None:
         self._ctx = context
@@ -297,31 +287,16 @@ class ModelUpdatePrefetcher:
         self._last_announcement: Hint | None = None
         self._collecting_round: int | None = None
         """The number of the round that was collecting updates at the last check, or None if there was none."""
-        self._nursery: trio.Nursery | None = None
         self._quota = PrefetchQuota()
+        self._served: set[Digest] = set()
 
-    async def run(self) -> None:
-        """Prefetch each newly submitted or announced update until cancelled."""
-        async with trio.open_nursery() as self._nursery:
-            self._nursery.start_soon(
-                self._delivery.subscribe,
-                MODEL_UPDATE_ANNOUNCEMENT_TOPIC,
-                self._is_valid_announcement,
-                self._on_announcement,
-            )
-            try:
-                while True:
-                    changed = self._ctx.next_change_event()
-                    self._start_new_fetches()
-                    await changed.wait()
-            finally:
-                self._nursery = None  # The nursery is closing, but an announcement may still arrive.
-
-    def _start_new_fetches(self) -> None:
-        """Start fetching each update that is not being fetched yet."""
+    def refresh(self) -> None:
+        """Start fetching each submitted or announced update that is not being fetched yet."""
         ctx = self._ctx
         collecting = ctx.view.round if ctx.view.phase is Phase.COLLECTING else None
-        if (forwarded := ctx.plan.forwarded_members()) != self._forwarded:  # The running downloads follow another plan.
+        forwarded = ctx.plan.forwarded_members()
+        self._serve_while_arriving(0 if ctx.is_mask_setup_round else forwarded)
+        if forwarded != self._forwarded:  # The running downloads follow another plan.
             for scope in self._downloads.values():
                 scope.cancel()
         if (collecting, forwarded) != (self._collecting_round, self._forwarded):
@@ -332,12 +307,7 @@ class ModelUpdatePrefetcher:
                 self._quota.clear()
         # The previous round's updates must be deleted first. The updates of two rounds would exceed the required disk
         # space.
-        if (
-            collecting is None
-            or self._nursery is None
-            or ctx.is_mask_setup_round
-            or ctx.files.last_gc_head != ctx.view.head
-        ):
+        if collecting is None or ctx.is_mask_setup_round or ctx.files.last_gc_head != ctx.view.head:
             return
         if count_awaited_members(ctx.view, ctx.config):  # Each member that joins changes who merges what.
             return
@@ -348,7 +318,19 @@ class ModelUpdatePrefetcher:
         for member, digest in ctx.plan.known_updates():
             if digest not in self._downloads and member.address != ctx.store.me:
                 self._downloads[digest] = trio.CancelScope()
-                self._nursery.start_soon(self._prefetch_update, member.address, digest, self._downloads[digest])
+                ctx.jobs.start(self._prefetch_update, member.address, digest, self._downloads[digest])
+
+    def _serve_while_arriving(self, authors: Bitmap) -> None:
+        """Offer the updates of `authors`. Every member does, because the others' plans may differ from its own."""
+        ctx = self._ctx
+        updates = ctx.plan.known_updates() if authors else []
+        wanted = {digest for member, digest in updates if authors >> member.index & 1}
+        for digest in self._served - wanted:
+            ctx.live.withdraw(forwarded_file_id(digest))
+        for digest in wanted - self._served:
+            file = ArrivingFile(ctx.content, ctx.fetcher.arrivals, digest, ctx.config.update_size)
+            ctx.live.publish(forwarded_file_id(digest), file)
+        self._served = wanted
 
     def announce(self, hint: Hint) -> None:
         """Tell the other members, once, about a model update that this peer is about to submit to the chain, so that
@@ -364,20 +346,11 @@ class ModelUpdatePrefetcher:
         is_gossip_cheaper = self._ctx.is_sparse_swarm and self._ctx.plan.most_members_merge()
         if (hub := self._ctx.plan.other_hub()) is not None and not is_gossip_cheaper:
             recipients = (hub,)
-        self._delivery.send_direct(MODEL_UPDATE_ANNOUNCEMENT_TOPIC, encode_change_notification(hint), recipients)
+        self._delivery.send_direct(ROUND_MESSAGES_GOSSIP_TOPIC, encode_change_notification(hint), recipients)
 
-    def _is_valid_announcement(self, author: Address, data: bytes) -> bool:
-        try:
-            hint = decode_change_notification(data)
-        except MessageRefused:
-            return False
-        return hint.round == self._ctx.view.round and self._ctx.view.member(author) is not None
-
-    def _on_announcement(self, author: Address, data: bytes) -> None:
-        hint = decode_change_notification(data)
-        if hint.digest != NO_DIGEST:
-            self._ctx.plan.announcements[author] = hint
-            self._start_new_fetches()  # Only the prefetcher needs to react, so no other task is woken.
+    def on_update_announced(self, author: Address, hint: Hint) -> None:
+        self._ctx.plan.announcements[author] = hint
+        self.refresh()  # Only the prefetcher needs to react, so no task is woken.
 
     async def get_leaf_list(self, member: Address, digest: Digest) -> bytes:
         """Return the unverified leaf list (the file's chunk hashes) of a member's model update, taken from the member's
@@ -447,3 +420,17 @@ class ModelUpdatePrefetcher:
             forwarder = None if author is None else ctx.plan.forwarder(plan, author, slice_)
             chunks.setdefault(forwarder, []).extend(chunk_range_of_slice(slice_, len(plan.lines), ctx.config.chunks))
         return chunks
+
+
+async def fetch_from_forwarder(
+    ctx: Context, target: Target, chunks: Iterable[int], forwarder: Address, since: float
+) -> None:
+    """Fetch the chunks of an update that a forwarder provides. The caller gets the rest from the update's author.
+
+    The time is limited, counted from `since` on the monotonic clock. A forwarder that trickles could otherwise use up
+    the time for the download, and get an honest member's update reported as unavailable.
+    """
+    with trio.move_on_after(max(0.0, since + longest_wait_for_planned_transfers(ctx.config) - ctx.monotonic_time())):
+        for first, end in contiguous_ranges(chunks):
+            if not await ctx.fetcher.fetch_forwarded(target, first, end, forwarder, padded=ctx.rule.wire.padded):
+                return

@@ -64,11 +64,10 @@ async def simulate_local_training(peer: SimPeer, action: act.Train) -> None:
     if not peer.has_data and not has_finished:
         peer.world.faults["round without data"] += 1
         # A real peer looks for new data every second, which has the same result.
-        peer.store.sits_out_until = peer.data_returns_at + peer.plan.skew
+        peer_action_outcomes.record_sitting_out(peer.store, peer.data_returns_at + peer.plan.skew)
         return
     if peer.store.sits_out_until is not None:
-        peer.store.sits_out_until = None
-        peer.notify_change()
+        peer.record_outcome(peer_action_outcomes.record_sitting_out, peer.store, None)
     peer.world.faults["untrained update"] += has_finished
     trained = 0
     while not has_finished and (count := peer.interval.next_part_size(trained, peer.learner.batch_time)):
@@ -96,7 +95,7 @@ async def publish_update(peer: SimPeer, update: PublishedModelUpdate) -> None:
 async def hold_update_until_masking(peer: SimPeer, update: PublishedModelUpdate) -> None:
     """Keep the trained weights in memory until they are masked for secure aggregation."""
     key = new_mask_key(peer)
-    peer.store.masking_partners = peer.masking_partners
+    peer_action_outcomes.record_masking_partners(peer.store, peer.masking_partners)
     await SimulatedSleep(0.0)  # Crash point: the weights are trained but not yet kept as the draft.
     peer.world.content_facts.base[key] = update.base
     peer.draft_weights = make_unmasked_update(peer.address, peer.trained, key, update.weight, peer.config.chunks)
@@ -405,7 +404,7 @@ async def sign_message(peer: SimPeer, action: act.Sign) -> None:
     peer.world.trace("sign", peer.id, body)
     message = Signed(body, peer.address, b"")
     if peer.store.round is not None:
-        peer.store.round.add(message, own=True)
+        peer_action_outcomes.record_own_message(peer.store.round, message)
     peer.gossip(message)
 
 

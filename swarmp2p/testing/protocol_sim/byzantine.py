@@ -173,9 +173,7 @@ def _addresses_of(peers: list[SimPeer]) -> set[bytes]:
 
 def _broadcast_false_message(attacker: SimPeer, body: RoundMessage) -> None:
     signed = Signed(body, attacker.address, b"")
-    current = attacker.store.round
-    if current is not None:
-        current.add(signed)
+    attacker.step(signed)
     attacker.world.broadcast(attacker, (signed,))
     attacker.world.faults["lie told"] += 1
 

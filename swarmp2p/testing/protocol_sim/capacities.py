@@ -11,9 +11,10 @@ from swarmp2p.core.actions import Merge
 from swarmp2p.core.capacity import MAX_RATE_CLASS, Capacity, CapacityAnnouncement
 from swarmp2p.core.chain_view import Member
 from swarmp2p.core.local_state import RoundMergeState
+from swarmp2p.core.member_status import MemberStatus
 from swarmp2p.core.merge_plan import MergePlan, plan_round
 from swarmp2p.core.pacing import longest_wait_for_planned_transfers, ready_members
-from swarmp2p.core.types import Address, Phase
+from swarmp2p.core.types import Phase
 from swarmp2p.testing.protocol_sim.chain import SimulatedSleep
 from swarmp2p.testing.protocol_sim.content import ContentPieceId, update_slice_piece_id
 from swarmp2p.testing.protocol_sim.peer import SimPeer, hash_with_sha256_instead_of_keccak
@@ -82,8 +83,7 @@ def announce(peer: SimPeer) -> None:
     if ByzantineBehavior.OVERSTATE in peer.plan.misbehaviors:
         peer.world.faults["capacity overstated"] += 1
         current = next_ = Capacity(MAX_RATE_CLASS)
-    announcement = peer.store.capacities[peer.address] = CapacityAnnouncement(view.round, current, next_)
-    _send(peer, announcement)
+    _send(peer, peer.issue_status(MemberStatus(view.round, capacity=CapacityAnnouncement(view.round, current, next_))))
     if ByzantineBehavior.FLAPPING_CAPACITY in peer.plan.misbehaviors:
         _flap(peer, view.round)
 
@@ -94,7 +94,7 @@ def _flap(attacker: SimPeer, round_: int) -> None:
         return
     if attacker.view.phase is Phase.MERGING:
         attacker.world.faults["capacity changed in mid-merge"] += 1
-        _send(attacker, _invent_announcement(attacker, round_))
+        _send(attacker, attacker.issue_status(MemberStatus(round_, capacity=_invent_announcement(attacker, round_))))
     attacker.world.loop.call_later(FLAPPING_INTERVAL, _flap, attacker, round_)
 
 
@@ -109,7 +109,7 @@ def _invent_announcement(attacker: SimPeer, round_: int) -> CapacityAnnouncement
     return CapacityAnnouncement(round_, capacity, capacity)
 
 
-def _send(sender: SimPeer, announcement: CapacityAnnouncement) -> None:
+def _send(sender: SimPeer, status: MemberStatus) -> None:
     world, rng = sender.world, sender.rng
     for other in world.peers:
         if other is sender:
@@ -123,17 +123,8 @@ def _send(sender: SimPeer, announcement: CapacityAnnouncement) -> None:
             delay += rng.uniform(0.0, LATE_ANNOUNCEMENT_SECONDS)
         if ByzantineBehavior.MIXED_CAPACITIES in sender.plan.misbehaviors:
             world.faults["mixed capacities"] += 1
-            announcement = _invent_announcement(sender, announcement.round)
-        world.loop.call_later(delay, _receive, other, sender.address, announcement)
-
-
-def _receive(peer: SimPeer, author: Address, announcement: CapacityAnnouncement) -> None:
-    if not peer.live or abs(announcement.round - peer.view.round) > 1 or peer.view.member(author) is None:
-        return
-    known = peer.store.capacities.get(author)
-    if known is None or known.round <= announcement.round:
-        peer.store.capacities[author] = announcement
-        peer.notify_change()
+            status = replace(status, capacity=_invent_announcement(sender, status.round))
+        world.loop.call_later(delay, other.receive_status, sender.address, status)
 
 
 async def fetch_from_forwarder(

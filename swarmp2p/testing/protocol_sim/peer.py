@@ -1,4 +1,4 @@
-"""A simulated peer that runs the real `update_state_from_contract`, `decide_peer_actions`, reconciler, journal and inbox.
+"""A simulated peer that runs the real `step`, `decide_peer_actions`, reconciler, journal and inbox.
 
 The effects of its actions are simulated (see `actions`), and it may crash at any step. Dishonest peers are in
 `byzantine`.
@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain
+from itertools import chain, count
 from pathlib import Path
 from random import Random
 from typing import Any, TypeAlias
@@ -19,11 +19,14 @@ from swarmp2p.common.journal import CrashRecoveryJournal
 from swarmp2p.core.actions import TRAINING_ACTIONS, Action, Apply, FetchFile, Finish, Hold, SendReport
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.core.local_state import LocalState, PendingSubmission
+from swarmp2p.core.facts import Connections, Fact, SiteConditions, StatusFrom, WithdrawnPlaces, step
+from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.member_status import MemberStatus
 from swarmp2p.core.messages import RoundMessage, Signed
 from swarmp2p.core.pacing import current_stage
-from swarmp2p.core.presence import OFFLINE_AFTER, record_presence
-from swarmp2p.core.progress import Progress
+from swarmp2p.core.peer_action_outcomes import record_restored_state
+from swarmp2p.core.presence import OFFLINE_AFTER
+from swarmp2p.core.progress import WaitRecord
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.peer.notices.presence import MIN_CHECK_INTERVAL
 from swarmp2p.peer.round.attestations import RoundMessageInbox
@@ -297,14 +300,23 @@ class SimPeer:
         self.score_sent_at = float("inf")
         self._clock_ahead = 0.0
         self._outages = list(plan.outages)
+        self._runs = count()
         self._reset()
 
     def _reset(self) -> None:
-        self.store = LocalState(self.address, weight=self.id + 1, unix_offset=self._clock_ahead)
-        self._apply_terms()
-        self.announced_submission: PendingSubmission | None = None
-        self.last_notice: Progress | None = None
-        self.last_notice_at = 0.0
+        terms = self.world.plan
+        self.store = LocalState(
+            self.address,
+            weight=self.id + 1,
+            started_at=self.monotonic_time(),
+            unix_offset=self._clock_ahead,
+            wait=WaitRecord(terms.wait_limit, interval=terms.interval),
+            max_submission_delay=terms.wait_limit or terms.submission_delay,
+            pace=terms.pace,
+            may_train=not self.plan.is_observer,
+        )
+        self.last_status = MemberStatus(0, run=next(self._runs))
+        self.last_status_at = 0.0
         self.view: View = self.world.chain.state()
         self._has_read_chain = False
         """Whether this run of the process has read the chain's state yet."""
@@ -325,15 +337,6 @@ class SimPeer:
         """The time at which the peer's next state request reaches a distant chain."""
         self._last_reported_block = -1
         """The block number in the distant chain's last response."""
-
-    def _apply_terms(self) -> None:
-        plan = self.world.plan
-        store = self.store
-        store.wait.limit = plan.wait_limit
-        store.wait.interval = plan.interval
-        store.max_submission_delay = plan.wait_limit or plan.submission_delay
-        store.pace = plan.pace
-        store.may_train = not self.plan.is_observer
 
     @property
     def has_data(self) -> bool:
@@ -381,10 +384,7 @@ class SimPeer:
         self.up = True
         self.live_since = self.world.loop.now if self.online else float("inf")
         held = {piece[1] for piece in self.disk if piece[0] == "file"}
-        self.store.held = held
-        self.store.update = self.journal.update()
-        self.store.report = self.journal.report()
-        self.store.started_at = self.monotonic_time()
+        record_restored_state(self.store, self.journal.update(), self.journal.report(), held)
         for outage in self._outages:
             if outage.at_time:
                 self.world.loop.call_at(self.world.start + outage.at_time, self._begin_outage, outage)
@@ -452,8 +452,12 @@ class SimPeer:
     def set_clock_error(self, ahead: float) -> None:
         """Make the machine's wall clock run `ahead` seconds ahead from now on."""
         self.world.faults["clock set"] += 1
-        self._clock_ahead = self.store.unix_offset = ahead
+        self._clock_ahead = ahead
+        self._record_conditions(self.store.last_served_at)
         self.notify_change()
+
+    def _record_conditions(self, last_served_at: float) -> None:
+        self.step(SiteConditions(self._clock_ahead, last_served_at, not self.plan.is_observer, paused_until=0.0))
 
     def maybe_crash(self) -> bool:
         """Pass a point at which the process may crash, and return whether it did."""
@@ -502,6 +506,23 @@ class SimPeer:
         if self.live:
             for message in messages:
                 self.inbox.receive(message)
+
+    def step(self, fact: Fact) -> bool:
+        """Take a fact into the local state, and return whether it calls for a new decision."""
+        return step(self.view, self.store, self.config, fact, self.monotonic_time())
+
+    def issue_status(self, status: MemberStatus) -> MemberStatus:
+        """Number a status that this peer is about to send."""
+        self.last_status = replace(status, run=self.last_status.run, serial=self.last_status.serial + 1)
+        self.last_status_at = self.world.loop.now
+        self.step(StatusFrom(self.address, self.last_status))
+        return self.last_status
+
+    def receive_status(self, author: Address, status: MemberStatus) -> None:
+        if self.live:
+            last_work = self.store.wait.notices.get(author)
+            if self.step(StatusFrom(author, status)) or self.store.wait.notices.get(author) != last_work:
+                self.notify_change()
 
     # Content
 
@@ -592,7 +613,7 @@ class SimPeer:
     def _is_served(self, piece: ContentPieceId) -> bool:
         for peer in self.world.peers:
             if peer is not self and self.online and peer.holds(piece) and self._request_succeeds(peer, piece):
-                peer.store.last_served_at = peer.monotonic_time()
+                peer._record_conditions(last_served_at=peer.monotonic_time())
                 return True
         return self.holds(piece)
 
@@ -646,13 +667,13 @@ class SimPeer:
         """Record which members are online or given up, and return whether that has changed."""
         world = self.world
         store = self.store
-        before = (store.offline, store.unseen, store.revoked, store.withdrawn_places)
-        record_presence(self.view, store, self._reachable_members(), self.monotonic_time(), OFFLINE_AFTER)
-        store.revoked = world.revoked
-        store.withdrawn_places = world.withdrawn_places if self is world.peers[0] else 0
+        changes = [
+            self.step(Connections(self._reachable_members(), OFFLINE_AFTER, world.revoked)),
+            self.step(WithdrawnPlaces(world.withdrawn_places if self is world.peers[0] else 0)),
+        ]
         if store.missing_since.keys() - store.offline:
             world.schedule_observation()
-        return (store.offline, store.unseen, store.revoked, store.withdrawn_places) != before
+        return any(changes)
 
     def _reachable_members(self) -> set[Address]:
         plan = self.world.plan

@@ -9,8 +9,12 @@ from random import Random
 
 from swarmp2p.core.best_model import MAX_GAIN, ScoreComparison, VotingRule
 from swarmp2p.core.contract_model import ContractModel
-from swarmp2p.core.model_votes import cast_vote, is_current_comparison
+from swarmp2p.core.facts import ScoreFrom
+from swarmp2p.core.model_votes import is_current_comparison
+from swarmp2p.core.peer_action_outcomes import cast_vote, record_own_comparison
+from swarmp2p.core.progress import SCORE_TIMEOUT
 from swarmp2p.core.types import Digest, ValidationReportFlag
+from swarmp2p.peer.state.peer_state import record_fact
 from swarmp2p.testing.protocol_sim.peer import SimEnvironment, SimPeer
 from swarmp2p.testing.protocol_sim.scenario import SCORE_ATTACKS, ByzantineBehavior, Scenario, random_scenario
 
@@ -42,7 +46,7 @@ def share_comparison(peer: SimPeer) -> bool:
     view, world = peer.view, peer.world
     gain = float(true_score(peer, view.head) - true_score(peer, view.best)) if view.judged_round else None
     comparison = ScoreComparison(view.head_round, view.best_round, gain, peer.store.weight)
-    peer.store.comparisons[peer.address] = comparison
+    record_own_comparison(peer.store, comparison, needs_scores=True, timeout=SCORE_TIMEOUT)
     peer.score_sent_at = world.loop.now
     for other in world.peers:
         sent = None if other is peer else _falsify(peer, comparison)
@@ -70,8 +74,7 @@ def _falsify(sender: SimPeer, comparison: ScoreComparison) -> ScoreComparison | 
 
 def _receive(peer: SimPeer, author: bytes, comparison: ScoreComparison) -> None:
     if peer.live and is_current_comparison(peer.view, comparison):
-        peer.store.comparisons[author] = comparison
-        peer.notify_change()
+        record_fact(peer, ScoreFrom(author, comparison))
 
 
 def vote(peer: SimPeer, flags: ValidationReportFlag) -> ValidationReportFlag:

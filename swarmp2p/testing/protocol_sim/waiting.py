@@ -1,6 +1,6 @@
-"""Waiting for working members in the simulator: their notices, and members that hang or feign work.
+"""Waiting for working members in the simulator: their statuses, and members that hang or feign work.
 
-Members send progress notices only in a scenario with a `wait_limit`.
+Members report their work only in a scenario with a `wait_limit`.
 """
 
 import math
@@ -8,11 +8,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
-from swarmp2p.core.actions import SendUpdate
-from swarmp2p.core.finishing import has_finished_training
-from swarmp2p.core.pacing import own_work_phase, record_progress, working_members
+from swarmp2p.core.finishing import own_status
+from swarmp2p.core.member_status import MemberStatus, is_news
+from swarmp2p.core.pacing import own_work_phase, working_members
 from swarmp2p.core.progress import BUSY_PHASES, NOTICE_INTERVAL, NOTICE_LIFETIME_IN_INTERVALS, Progress, WorkPhase
-from swarmp2p.core.types import Address, Phase
+from swarmp2p.core.types import Phase
 from swarmp2p.peer.status.work_timer import FAILURE_TIMEOUT
 from swarmp2p.testing.protocol_sim.peer import SimEnvironment, SimPeer
 from swarmp2p.testing.protocol_sim.scenario import Scenario, random_scenario
@@ -52,7 +52,7 @@ def give_up_member(world: SimEnvironment, peer: SimPeer) -> None:
 
 
 def keep_reporting_progress(peer: SimPeer) -> None:
-    """Do every second what a real peer's timer does: repeat its notice, and look whether a wait has ended."""
+    """Do every second what a real peer's timer does: repeat its status, and look whether a wait has ended."""
     if peer.up:
         report_progress(peer)
         working = working_members(peer.view, peer.store, peer.monotonic_time())
@@ -63,30 +63,17 @@ def keep_reporting_progress(peer: SimPeer) -> None:
 
 
 def report_progress(peer: SimPeer) -> None:
-    """Send a notice if the phase has changed or the last one is old. A simulated member never admits that it hangs."""
-    phase = peer.store.wait.own_phase = own_work_phase(peer.view, peer.store)
-    _send_progress(peer, phase)
+    """Send a status if the phase has changed or the last one is old. A simulated member never admits that it hangs."""
+    peer.step(own_work_phase(peer.view, peer.store))
+    _send_if_due(peer, MemberStatus(peer.view.round, work=_describe_work(peer)))
 
 
-def send_all_notices(peer: SimPeer, *, repeats: bool = False) -> None:
-    """Update a peer's own phase, and send the notices of a real peer that are new, or all of them if it `repeats`."""
-    store = peer.store
-    store.wait.own_phase = _admitted_phase(peer)
-    if peer.plan.is_observer:
-        return
-    if repeats:
-        peer.last_notice = None
-    if store.wait.limit:
-        _send_progress(peer, store.wait.own_phase)
-    pending = store.submission
-    is_ready = pending is not None and isinstance(pending.action, SendUpdate) and not peer.view.closed
-    if is_ready and store.max_submission_delay and (repeats or pending is not peer.announced_submission):
-        peer.announced_submission = pending
-        _send_round(peer, lambda other: other.store.ready_rounds)
-    is_announced = store.finished_rounds.get(peer.address) == peer.view.round
-    if has_finished_training(peer.view, store, peer.config) and (repeats or not is_announced):
-        store.finished_rounds[peer.address] = peer.view.round
-        _send_round(peer, lambda other: other.store.finished_rounds)
+def send_whole_status(peer: SimPeer, *, repeats: bool = False) -> None:
+    """Update a peer's own phase, and send the status of a real peer if it has news, or anything to say if it `repeats`."""
+    peer.step(_admitted_phase(peer))
+    if not peer.plan.is_observer:
+        status = replace(own_status(peer.view, peer.store, peer.config), work=_describe_work(peer), final_model=None)
+        _send_if_due(peer, status, is_forced=repeats and status != MemberStatus(status.round))
 
 
 def _admitted_phase(peer: SimPeer) -> WorkPhase:
@@ -98,35 +85,28 @@ def _admitted_phase(peer: SimPeer) -> WorkPhase:
     return WorkPhase.UNAVAILABLE if phase in BUSY_PHASES and (is_failing or not takes_part) else phase
 
 
-def _send_round(peer: SimPeer, record_of: Callable[[SimPeer], dict[Address, int]]) -> None:
-    """Send the current round's number to the other peers, each of which stores it in its `record_of`."""
-    world = peer.world
-    round_ = peer.view.round
-
-    def receive(other: SimPeer) -> None:
-        if other.live and record_of(other).get(peer.address, 0) < round_:
-            record_of(other)[peer.address] = round_
-            other.notify_change()
-
-    for other in world.peers:
-        if other is not peer:
-            world.loop.call_later(world.plan.delay, receive, other)
-
-
-def _send_progress(peer: SimPeer, phase: WorkPhase) -> None:
-    world = peer.world
+def _describe_work(peer: SimPeer) -> Progress | None:
+    wait = peer.store.wait
     lifetime = math.ceil(NOTICE_LIFETIME_IN_INTERVALS * NOTICE_INTERVAL)
-    notice = Progress(peer.view.round, phase, lifetime)
-    if not peer.online or (notice == peer.last_notice and world.loop.now < peer.last_notice_at + NOTICE_INTERVAL):
+    return Progress(peer.view.round, wait.own_phase, lifetime) if wait.limit else None
+
+
+def _send_if_due(peer: SimPeer, status: MemberStatus, *, is_forced: bool = False) -> None:
+    """Simulated rounds are short, so every change of phase counts as news. Only reports of work get lost."""
+    world = peer.world
+    last = peer.last_status
+    has_statement = is_news(replace(status, work=None), last, peer.view, was_sealed=True)
+    is_old = status.work is not None and world.loop.now >= peer.last_status_at + NOTICE_INTERVAL
+    if not peer.online or not (is_forced or has_statement or is_old or status.work != last.work):
         return
-    peer.last_notice = notice
-    peer.last_notice_at = world.loop.now
+    status = peer.issue_status(status)
     for other in world.peers:
-        if other is not peer and peer.rng.random() >= world.plan.loss:
-            sent = _feign_work(peer, other) if peer.plan.feigns_work and peer.is_hung else notice
-            # In a fleet, a notice does not overtake an earlier one.
-            delay = world.plan.delay if world.plan.is_fleet else peer.rng.expovariate(1 / world.plan.delay)
-            world.loop.call_later(peer.latency_to(other) + delay, _receive, other, peer.address, sent)
+        if other is peer or (not (status.is_ready or status.is_finished) and peer.rng.random() < world.plan.loss):
+            continue
+        sent = replace(status, work=_feign_work(peer, other)) if peer.plan.feigns_work and peer.is_hung else status
+        # In a fleet, a status does not overtake an earlier one.
+        delay = world.plan.delay if world.plan.is_fleet else peer.rng.expovariate(1 / world.plan.delay)
+        world.loop.call_later(peer.latency_to(other) + delay, other.receive_status, peer.address, sent)
 
 
 def _feign_work(liar: SimPeer, victim: SimPeer) -> Progress:
@@ -136,11 +116,3 @@ def _feign_work(liar: SimPeer, victim: SimPeer) -> Progress:
     is_ignored = liar.plan.address not in victim.store.wait.awaited_owners and victim.store.wait.stage_seconds > 0
     pauses = is_ignored and last is not None and last.phase is WorkPhase.TRAINING
     return Progress(liar.view.round, WorkPhase.UNAVAILABLE if pauses else WorkPhase.TRAINING, 2**32)
-
-
-def _receive(peer: SimPeer, author: Address, notice: Progress) -> None:
-    if peer.live:
-        last = peer.store.wait.notices.get(author)
-        record_progress(peer.store, author, notice, peer.monotonic_time())
-        if notice != last:
-            peer.notify_change()

@@ -43,7 +43,7 @@ from swarmp2p.testing.protocol_sim.waiting import (
     give_up_member,
     keep_reporting_progress,
     report_progress,
-    send_all_notices,
+    send_whole_status,
 )
 
 
@@ -146,7 +146,7 @@ class SwarmSimulation(SimEnvironment):
 
 
 class FleetSimulation(SwarmSimulation):
-    """One simulated run of a `fleet_scenario`, whose peers send all notices, and which checks invariants 13 and 14."""
+    """One simulated run of a `fleet_scenario`, whose peers send whole statuses, and which checks invariants 13 and 14."""
 
     def __init__(self, plan: Scenario, show: Callable[[str], None] | None = None) -> None:
         super().__init__(plan, show)
@@ -160,7 +160,7 @@ class FleetSimulation(SwarmSimulation):
 
     def _schedule_notices(self, peer: SimPeer) -> None:
         if peer.up:
-            send_all_notices(peer, repeats=True)
+            send_whole_status(peer, repeats=True)
         self.loop.call_later(NOTICE_INTERVAL, self._schedule_notices, peer)
 
     def _on_mined(self, transaction: Transaction, error: str) -> None:
@@ -180,10 +180,10 @@ class FleetSimulation(SwarmSimulation):
         self._record_switch()
         for other in self.peers:
             if peer.live and other.live and other is not peer:  # A member that has just connected knows nothing.
-                send_all_notices(other, repeats=True)
+                send_whole_status(other, repeats=True)
 
     def on_deciding(self, peer: SimPeer) -> None:
-        send_all_notices(peer)
+        send_whole_status(peer)
 
     def on_signing(self, peer: SimPeer, body: RoundMessage) -> None:
         super().on_signing(peer, body)

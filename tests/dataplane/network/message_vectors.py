@@ -1,7 +1,7 @@
 """Test vectors of the wire format: gossip messages, receipts, decisions, and greetings over streams.
 
-Run `python -m tests.dataplane.network.message_vectors` to write interop/vectors/messages.json. Peers of different
-releases meet in one swarm, so bytes that are in this file stay as they are; only new ones are added.
+Run `python -m tests.dataplane.network.message_vectors` to write interop/vectors/messages.json. Bytes that are in
+this file change only with the protocol number.
 """
 
 import json
@@ -14,23 +14,26 @@ import cbor2
 from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.json_rpc import to_hex
 from swarmp2p.core.best_model import MaskedGain, ScoreComparison
-from swarmp2p.core.capacity import Capacity, CapacityAnnouncement
+from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, PlanAdvice
+from swarmp2p.core.contributions import RoleNotice
 from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.member_status import CapacityReport, MemberStatus, UpdateSize
 from swarmp2p.core.messages import Attestation, Claim, Hint, Invite, Objection, Receipt, RoundMessage, Vote
+from swarmp2p.core.progress import BUSY_PHASES, Progress, WorkPhase
 from swarmp2p.core.types import UpdateObjectionReason, VoteKind
 from swarmp2p.dataplane.network.messages import (
-    decode_capacity_announcement,
     decode_invitation_or_vote,
     decode_model_announcement,
     decode_round_message_or_notification,
     decode_score_comparison,
+    decode_status,
     decode_transfer_receipts,
-    encode_capacity_announcement,
     encode_change_notification,
     encode_invitation_or_vote,
     encode_model_announcement,
     encode_score_comparison,
     encode_signed_round_message,
+    encode_status,
     encode_transfer_receipts,
 )
 from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
@@ -73,9 +76,25 @@ SCORES = {
     "score with a masked gain": ScoreComparison(7, 5, -0.4, 300, 100.0, DIGEST, MaskedGain(0b1011, 2**1023 + 5)),
     "score without a gain": ScoreComparison(1, 0, None, 1),
 }
-CAPACITIES = {
-    "capacity with nothing to report": CapacityAnnouncement(1, Capacity(), Capacity()),
-    "capacity": CapacityAnnouncement(30, Capacity(0, 4, 2), Capacity(40, 255, 255, merges=False)),
+CAPACITY = CapacityAnnouncement(30, Capacity(0, 4, 2), Capacity(40, 255, 255, merges=False))
+STATUSES = {
+    "status with nothing to say": MemberStatus(1),
+    "status with a capacity": MemberStatus(30, capacity=CAPACITY, run=7, serial=2),
+    "status with every part": MemberStatus(
+        30,
+        is_ready=True,
+        work=Progress(30, WorkPhase.READY, 50, dict(zip(BUSY_PHASES, (1, 2, 300), strict=True))),
+        is_finished=True,
+        end_request=0,
+        final_model=DIGEST,
+        role=RoleNotice("limited", 28, 30, 240),
+        size=UpdateSize(INPUTS, (255, 7), is_question=True),
+        capacity=CAPACITY,
+        report=CapacityReport(0, CAPACITY, 3),
+        advice=PlanAdvice(30, 0x1FF, 2, hub=0),
+        run=2**32 - 1,
+        serial=1000,
+    ),
 }
 
 OUT_OF_RANGE = {
@@ -85,12 +104,14 @@ OUT_OF_RANGE = {
     "score with NaN": ["score", 7, 5, struct.pack(">d", float("nan")), 300],
     "score with a weight of 0": ["score", 7, 5, b"", 0],
     "score with a weight of 2^32": ["score", 7, 5, b"", 2**32],
-    "capacity with a rate of 42": ["capacity", 1, [42, 0, 0, 1], [0, 0, 0, 1]],
-    "capacity with 256 paths": ["capacity", 1, [0, 0, 0, 1], [0, 256, 0, 1]],
-    "capacity with the relay 256": ["capacity", 1, [0, 1, 256, 1], [0, 0, 0, 1]],
-    "capacity in which merges is 2": ["capacity", 1, [0, 0, 0, 2], [0, 0, 0, 1]],
-    "capacity in which merges is true": ["capacity", 1, [0, 0, 0, True], [0, 0, 0, 1]],
-    "capacity for one round only": ["capacity", 1, [0, 0, 0, 1]],
+    "capacity with a rate of 42": ["status", 0, 0, 1, ["capacity", 1, [42, 0, 0, 1], [0, 0, 0, 1]]],
+    "capacity with 256 paths": ["status", 0, 0, 1, ["capacity", 1, [0, 0, 0, 1], [0, 256, 0, 1]]],
+    "capacity with the relay 256": ["status", 0, 0, 1, ["capacity", 1, [0, 1, 256, 1], [0, 0, 0, 1]]],
+    "capacity in which merges is 2": ["status", 0, 0, 1, ["capacity", 1, [0, 0, 0, 2], [0, 0, 0, 1]]],
+    "capacity in which merges is true": ["status", 0, 0, 1, ["capacity", 1, [0, 0, 0, True], [0, 0, 0, 1]]],
+    "capacity for one round only": ["status", 0, 0, 1, ["capacity", 1, [0, 0, 0, 1]]],
+    "status with a part twice": ["status", 0, 0, 1, ["ready"], ["ready"]],
+    "status with an unknown part": ["status", 0, 0, 1, ["steps", 5]],
     "model with a CID in uppercase": ["model", 3, MODEL_CID.upper()],
 }
 """Messages in valid CBOR with an invalid field."""
@@ -117,7 +138,7 @@ def encoded(certificate: bytes) -> dict[str, bytes]:
     found |= {about: encode_tls_endpoint_info(certificate, shown)[2:] for about, shown in GREETINGS.items()}
     found["model"] = encode_model_announcement(3, MODEL_CID)
     found |= {about: encode_score_comparison(score) for about, score in SCORES.items()}
-    return found | {about: encode_capacity_announcement(capacity) for about, capacity in CAPACITIES.items()}
+    return found | {about: encode_status(status) for about, status in STATUSES.items()}
 
 
 def refused(messages: dict[str, bytes]) -> dict[str, bytes]:
@@ -142,7 +163,7 @@ def decode_any(data: bytes, sender: bytes) -> Any:
         decode_transfer_receipts,
         decode_model_announcement,
         decode_score_comparison,
-        decode_capacity_announcement,
+        decode_status,
         lambda each: decode_tls_endpoint_info(each, sender),
     )
     for read in readers:

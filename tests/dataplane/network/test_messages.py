@@ -220,8 +220,8 @@ def test_recorded_scores_and_capacities_have_the_specified_fields() -> None:
     fields = {
         "score": ["score", 7, 5, bytes.fromhex("3fb999999999999a"), 300],
         "score without a gain": ["score", 1, 0, b"", 1],
-        "capacity with nothing to report": ["capacity", 1, [0, 0, 0, 1], [0, 0, 0, 1]],
-        "capacity": ["capacity", 30, [1, 4, 2, 1], [41, 255, 255, 0]],
+        "status with nothing to say": ["status", 0, 0, 1],
+        "status with a capacity": ["status", 7, 2, 30, ["capacity", 30, [1, 4, 2, 1], [41, 255, 255, 0]]],
     }
     assert {about: cbor2.loads(bytes.fromhex(RECORDED["messages"][about][2:])) for about in fields} == fields
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -72,12 +72,17 @@ class Peer:
             record_outcome=lambda outcome, *facts: outcome(*facts),
             record=RecordProgress(),
             is_sparse_swarm=False,
+            live=Mock(),
         )
         context.plan = RoundPlan(context)
         self.context = context
         delivery: Any = SimpleNamespace(subscribe=AsyncMock())
         self.keeping = ContentGarbageCollector(context, lambda: None)
         self.prefetch = ModelUpdatePrefetcher(context, delivery)
+
+    def start(self, nursery: trio.Nursery) -> None:
+        self.context.jobs = SimpleNamespace(start=nursery.start_soon)
+        self.wake = self.context.notify_change = self.prefetch.refresh
 
     def wake(self) -> None:
         self.changed.set()
@@ -94,7 +99,7 @@ class Peer:
 async def test_updates_are_prefetched_once_those_of_the_last_round_are_gone(nursery: trio.Nursery) -> None:
     content = MemoryStore()
     peer = Peer(collecting(submitted=0b10), a_store(held=set()), content)
-    nursery.start_soon(peer.prefetch.run)
+    peer.start(nursery)
     await peer.collect()
     assert peer.fetcher.asked == []  # the missing head may have to be recomputed from the old updates
     peer.context.store.held.add(HEAD)
@@ -125,7 +130,8 @@ async def test_a_new_plan_replaces_the_running_downloads(nursery):
             running.remove(number)
 
     peer.fetcher.fetch_leaf_list = download
-    nursery.start_soon(peer.prefetch.run)
+    peer.fetcher.arrivals = Mock()
+    peer.start(nursery)
     await peer.collect()
     peer.context.plan.forwarded_members = lambda: 0b10
     peer.wake()

@@ -31,7 +31,7 @@ def receive_claim(current: RoundMergeState, claim: Claim, leaves: bytes) -> None
     view = replace(builders.merging(), members=current.members)
     peer: Any = SimpleNamespace(
         view=view, store=SimpleNamespace(round=current, me=bytes(20)), config=SimpleNamespace(chunks=CHUNKS),
-        notify_change=lambda: None, emit=lambda *_, **__: None,
+        notify_change=lambda: None, monotonic_time=lambda: 0.0, emit=lambda *_, **__: None,
     )  # fmt: skip
     inbox = RoundMessageInbox(
         peer, CrashRecoveryJournal(Path(":memory:")), lambda _: False, lambda: None, lambda *_: False

@@ -17,7 +17,7 @@ from swarmp2p.core.capacity import Capacity
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.exchange import Fetcher
-from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
+from swarmp2p.peer.notices.capacity_exchange import CapacityMeter
 from swarmp2p.peer.round.merge import ModelSliceMerger
 from swarmp2p.peer.state.model_files import in_progress_merge_slice_id
 from swarmp2p.peer.swarm_peer import SwarmPeer
@@ -127,11 +127,11 @@ async def open_run(
     ) as swarm:
         names = {key.address: name for name, key in swarm.keys.items()}
 
-        def measure(self: CapacityExchange) -> Capacity:
+        def measure(self: CapacityMeter) -> Capacity:
             return replace(self._latest.next, rate_class=(rate_classes or {}).get(names[self._ctx.store.me]))
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(CapacityExchange, "_measure", measure)
+            patch.setattr(CapacityMeter, "_measure", measure)
             yield Run(swarm, only_training)
 
 

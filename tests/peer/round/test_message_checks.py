@@ -25,7 +25,7 @@ MEMBERS = (
 async def is_valid():
     """The check with which a peer in round 3 subscribes to the round's messages."""
     delivery = AsyncMock()
-    await RoundMessenger(Mock(view=merging(members=MEMBERS), domain=DOMAIN), delivery).run()
+    await RoundMessenger(Mock(view=merging(members=MEMBERS), domain=DOMAIN), delivery, Mock()).run()
     _, check, _ = delivery.subscribe.call_args.args
     return check
 
@@ -54,3 +54,8 @@ async def test_a_message_must_be_for_this_round_or_the_next(is_valid):
 async def test_a_hint_about_an_earlier_round_is_dropped(is_valid):
     assert is_valid(ALICE.address, encode_change_notification(Hint(3)))
     assert not is_valid(ALICE.address, encode_change_notification(Hint(2)))
+
+
+async def test_an_update_is_announced_only_for_this_round(is_valid):
+    hints = {round_: encode_change_notification(Hint(round_, slice_of(0))) for round_ in (2, 3, 4)}
+    assert [round_ for round_, hint in hints.items() if is_valid(ALICE.address, hint)] == [3]

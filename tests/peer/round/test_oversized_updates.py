@@ -13,13 +13,9 @@ from swarmp2p import PeerSettings, load_weights, simulate
 from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.sklearn_bayes import GaussianNBLearner
 from swarmp2p.core.config import UNLIMITED_ROUNDS
-from swarmp2p.core.errors import MessageRefused
-from swarmp2p.core.messages import Hint
-from swarmp2p.dataplane.network.messages import encode_change_notification
 from swarmp2p.ml.merge.tensors import read_weights, write_weights_with_chunk_callback
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
-from swarmp2p.ml.update_guard import OversizedUpdate, UpdateMagnitude
-from swarmp2p.peer.notices.size_exchange import SizeNotice, decode_size_notice, encode_size_notice
+from swarmp2p.ml.update_guard import OversizedUpdate
 from swarmp2p.peer.training.learner_capabilities import SubprocessLearner
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all, run_memory_swarm
@@ -312,14 +308,3 @@ def test_own_validation_tells_a_different_site_from_a_bad_value(tmp_path, caplog
     history = simulate(make, members=2, rounds=1)
     np.testing.assert_array_equal(history.final["slopes"], load_weights(tmp_path / "north")["slopes"])
     assert (np.linalg.norm(history.final["slopes"]) < 4) == is_limited
-
-
-@pytest.mark.parametrize("magnitude", [None, UpdateMagnitude(0, 0), UpdateMagnitude(255, 7)])
-def test_a_size_notice_survives_its_encoding(magnitude):
-    notice = SizeNotice(bytes(range(29)), magnitude, is_question=magnitude is not None)
-    assert decode_size_notice(encode_size_notice(3, notice)) == notice
-
-
-def test_a_size_notice_of_an_unknown_kind_is_refused():
-    with pytest.raises(MessageRefused):
-        decode_size_notice(encode_change_notification(Hint(1, bytes([3]) + bytes(31))))
