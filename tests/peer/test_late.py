@@ -1,7 +1,6 @@
 """Warnings for members whose updates repeatedly miss the merge."""
 
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 
@@ -62,7 +61,6 @@ def test_repeatedly_excluded_update_causes_a_warning() -> None:
     assert not warnings_for([replace(view, included=0b1111) for view in views], a_store())
 
 
-@pytest.mark.parametrize("connected", [set(), {b"another member"}])
-def test_a_member_without_connections_is_hindered_and_not_slow(connected):
-    context = SimpleNamespace(host=SimpleNamespace(connected=lambda: connected), view=merging(), store=a_store())
-    assert _is_hindered(context, None) == (not connected)
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_a_member_without_connections_is_hindered_and_not_slow(is_connected):
+    assert _is_hindered(merging(), a_store(), None, is_connected=is_connected) == (not is_connected)

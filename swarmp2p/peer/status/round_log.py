@@ -255,6 +255,12 @@ def replace_addresses(text: str, name_of: Callable[[Address], str]) -> str:
     return re.sub(r"\b0x([0-9a-f]{40})\b", lambda found: name_of(bytes.fromhex(found[1])), text)
 
 
+def _is_hindered(view: View, store: LocalState, error: SwarmError | None, *, is_connected: bool) -> bool:
+    """Return whether a problem that is reported separately keeps this member from submitting, whatever its speed."""
+    has_own_error = not isinstance(error, ContentUnavailable | None)
+    return has_own_error or not is_connected or bool(_explain_skipped_submission(view, store))
+
+
 class RoundLog:
     """The log of each round's outcome, and of the warnings about missed rounds and expiry."""
 
@@ -297,9 +303,7 @@ class RoundLog:
             )
         warnings = [self._expiry.check(view.member(store.me), now)]
         if may_train:
-            # These problems keep a member from submitting whatever its speed, and are reported separately.
-            has_own_error = not isinstance(error, ContentUnavailable | None)
-            is_hindered = has_own_error or not self._host.connected() or bool(_explain_skipped_submission(view, store))
+            is_hindered = _is_hindered(view, store, error, is_connected=bool(self._host.connected()))
             warnings.append(self._missed_rounds.check(view, store, self._timer.seconds, now, is_hindered))
         for warning in filter(None, warnings):
             _log.warning("%s", warning)
