@@ -89,7 +89,8 @@ def find_example(path):
     if path == "merge.codec":
         return "int8", {"merge.rule": rule_from_draft("weighted_mean;wire=int8").id}
     section, _, name = path.rpartition(".")
-    known = tomllib.loads(EVERY_KEY.replace("FOUNDERS", str(ADDRESSES[1:]))).get(section, {}).get(name)
+    every_key = tomllib.loads(EVERY_KEY.replace("FOUNDERS", str(ADDRESSES[1:])))
+    known = every_key.get(name) if path == "attachments" else every_key.get(section, {}).get(name)
     words = ["coordinate_median/1"] if path == "merge.rule" else []
     for value in (*words, True, False, 4, 2, known, "votes", 10**7):
         with suppress(ConfigError):

@@ -1,6 +1,7 @@
 """The `swarmp2p observe` command, and the temporary peer that delivers per-case predictions."""
 
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +19,7 @@ from swarmp2p.core.types import Address
 from swarmp2p.programs.project_dir import ProjectDir
 
 if TYPE_CHECKING:
-    from swarmp2p.peer import SwarmPeer
+    from swarmp2p.peer.extension import Extension
     from swarmp2p.peer.hosting.home_description import HomeDescription
 
 
@@ -44,13 +45,15 @@ def observe_command(manifest: Path, home: Path, **overrides: Any) -> None:
 
     key_of(home)
     description = describe_home(home, manifest)
+    extensions = _serve_partners(description)
 
     async def observe(peer_options: Mapping[str, Any]) -> None:
         async with (
-            SwarmPeer.open(manifest, learner=None, home=home, on_message=echo, **peer_options) as peer,
+            SwarmPeer.open(
+                manifest, learner=None, home=home, on_message=echo, extensions=extensions, **peer_options
+            ) as peer,
             trio.open_nursery() as nursery,
         ):
-            _serve_partners(peer, description, nursery)
             echo(f"Observing the swarm as {peer.address}.")
             nursery.start_soon(_print_result_sharing_events, peer.events())
             async for round_ in peer.rounds():
@@ -65,8 +68,9 @@ def observe_command(manifest: Path, home: Path, **overrides: Any) -> None:
         run_peer_for_home(description, observe, given, echo)
 
 
-def _serve_partners(peer: "SwarmPeer", home: "HomeDescription", nursery: trio.Nursery) -> None:
-    """Answer a project's tickets and pass on changes of its script, as `swarmp2p run` does."""
+def _serve_partners(home: "HomeDescription") -> list["Extension"]:
+    """Return the extension that answers a project's tickets and passes on changes of its script, as in `swarmp2p run`."""
+    from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.peer.hosting.stored_role import Role
 
     if home.role is Role.PARTNER and (folder := ProjectDir.detect(home.manifest.parent)):
@@ -74,7 +78,8 @@ def _serve_partners(peer: "SwarmPeer", home: "HomeDescription", nursery: trio.Nu
         from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
         runner = TrainingScriptRunner(folder, home.path.resolve())
-        MemberNodeServices(runner, peer.context.manifest, echo, None).attach(peer, nursery)
+        return [MemberNodeServices(runner, load_manifest(home.manifest), echo, None)]
+    return []
 
 
 async def _print_result_sharing_events(events: trio.MemoryReceiveChannel[Any]) -> None:
@@ -88,22 +93,22 @@ def deliver_prediction_response(manifest: Path, home: Path, answer_cid: str, rea
 
     If a peer is already running in the directory `home`, it delivers the file instead.
     """
-    from swarmp2p.peer.chain.chain_watcher import ChainWatcher
     from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
+    from swarmp2p.peer.extension import Swarm
     from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
     from swarmp2p.peer.options import PeerOptions
 
     async def deliver() -> None:
         setup = MemberSetup(PeerOptions(learner=None, home=home), manifest, is_errand=True)
         async with open_member(setup) as member, trio.open_nursery() as nursery:
-            ctx = member.context
+            swarm = Swarm(member.context)
             echo("Encrypted your predictions. Waiting until all recipients have downloaded them.")
-            statement_sync = EvaluationResultsExchange(ctx)
-            nursery.start_soon(ChainWatcher(ctx).run)
-            nursery.start_soon(statement_sync.run)
+            statement_sync = EvaluationResultsExchange(swarm, discloses=False)
+            nursery.start_soon(member.follow_chain)
+            has_answer = partial(swarm.documents.has_delivered, statement_sync, answer_cid)
             while readers:
                 await trio.sleep(EVALUATION_SYNC_POLL_INTERVAL)
-                readers.difference_update(statement_sync.members_offered(answer_cid))
+                readers.difference_update([*filter(has_answer, readers)])
             nursery.cancel_scope.cancel()
 
     try:

@@ -38,7 +38,7 @@ from swarmp2p.peer.state.chain_facts import ChainFacts
 from swarmp2p.peer.state.clock import ChainCorrectedClock
 from swarmp2p.peer.state.downloads import Downloads
 from swarmp2p.peer.state.experiment import Experiment, number_recent_round
-from swarmp2p.peer.state.hooks import PeerHooks
+from swarmp2p.peer.state.hooks import ExtensionHooks, PeerHooks
 from swarmp2p.peer.state.jobs import Jobs
 from swarmp2p.peer.state.kept_files import KeptFiles
 from swarmp2p.peer.state.model_files import ModelCatalog
@@ -102,6 +102,7 @@ class Context:
     has_served_final_model: bool = False
     jobs: Jobs = field(default_factory=Jobs)
     """The starter of short tasks, which run while the main loop does."""
+    extensions: ExtensionHooks = field(default_factory=ExtensionHooks)
     chain: ChainFacts = field(default_factory=ChainFacts)
     record: RecordProgress = field(default_factory=RecordProgress)
     oversized_updates: OversizedUpdateLog = field(default_factory=OversizedUpdateLog)
@@ -177,17 +178,16 @@ class Context:
         """Whether the head has to be added to the local record before this peer uses it."""
         return self.record.holds_back(self.view)
 
-    @property
-    def is_nested(self) -> bool:
-        """Whether this peer belongs to a nested swarm, as an inner member or as its representative."""
-        return self.hooks.wrap_action is not None
-
     async def apply_rule(self) -> MergedModelAdoptionRule:
         """Return the apply rule that this peer follows. It depends on the model, so the latest one must have arrived."""
         agreed = parse_model_adoption_rule(self.manifest.apply)
         schema = await self.models.schema()
         return effective_apply_rule(
-            agreed, self.rule, schema, interval=self.manifest.sync_interval, is_nested=self.is_nested
+            agreed,
+            self.rule,
+            schema,
+            interval=self.manifest.sync_interval,
+            allows_momentum=not self.extensions.owns_weights,
         )
 
     def reachable_members(self) -> frozenset[Address]:
@@ -318,10 +318,12 @@ class Context:
         return cid_text(digest, self.config.size)
 
     def report_step(self, name: str, round_: int) -> None:
-        """Report a named step of the training round just before it takes effect: log it, call the user's `on_step`
-        callback, and then emit it as an event.
+        """Report a named step of the training round just before it takes effect: log it, call the extensions'
+        checks and the user's `on_step`, and then emit it as an event.
         """
         _log.info("Round %d: %s", self.training_round(round_), ROUND_STEP_DESCRIPTIONS[name])
+        for check in self.extensions.checks:
+            check(name)
         if self.on_step is not None:
             self.on_step(name, round_, self.plan.rank())
         self.emit(name, round_)

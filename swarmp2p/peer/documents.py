@@ -18,9 +18,9 @@ import hashlib
 import json
 import logging
 import math
+import re
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -28,8 +28,7 @@ from typing import Any
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.common.tracebacks import unwrapped
-from swarmp2p.core.errors import MessageRefused, SwarmError
+from swarmp2p.core.errors import ConfigError, MessageRefused, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.network.interface import PREFIX, Host, Stream
@@ -72,11 +71,21 @@ class DocumentType(ABC):
 
     @abstractmethod
     def ids(self) -> Collection[str]:
-        """Return the IDs of the documents that this member holds. An ID always stands for the same content and audience."""
+        """List the documents that this member holds. An ID always stands for the same content and audience.
+
+        Returns:
+            Their IDs, which are short texts without spaces.
+        """
 
     @abstractmethod
     async def read(self, id_: str) -> bytes:
-        """Return a document.
+        """Read a document for another member.
+
+        Args:
+            id_: The document's ID.
+
+        Returns:
+            Its bytes.
 
         Raises:
             KeyError: If the document has been deleted or replaced. It is then skipped.
@@ -84,14 +93,23 @@ class DocumentType(ABC):
 
     @abstractmethod
     async def add(self, data: bytes, sender: Address) -> None:
-        """Validate and store a document that the member `sender` has passed on.
+        """Validate and store a document.
+
+        Args:
+            data: Its bytes.
+            sender: The member that has passed it on, which need not be its author.
 
         Raises:
             MessageRefused: If the document is invalid. After any other error, the sender tries again later.
         """
 
     async def add_all(self, documents: list[bytes], sender: Address) -> None:
-        """Add the documents that have arrived together. Override this if they must take effect together."""
+        """Call `add` for the documents that have arrived together. Override this if they must take effect together.
+
+        Args:
+            documents: Their bytes.
+            sender: The member that has passed them on.
+        """
         failure = None
         for data in documents:
             try:
@@ -104,17 +122,33 @@ class DocumentType(ABC):
             raise failure
 
     def is_for(self, id_: str, member: Address) -> bool:
-        """Return whether a member may get a document. Others do not learn that it exists. By default, all members may."""
+        """Decide who may get a document. Other members do not learn that it exists.
+
+        Args:
+            id_: The document's ID.
+            member: The member's address.
+
+        Returns:
+            Whether the member may get it. By default, all may.
+        """
         return True
 
     def wants(self, id_: str) -> bool:
-        """Return whether to ask for an offered document that this member lacks. By default, it asks for all."""
+        """Decide on an offered document that this member lacks.
+
+        Args:
+            id_: The document's ID.
+
+        Returns:
+            Whether to ask for it. By default, the peer asks for all.
+        """
         return True
 
     def distant_recipients(self) -> Collection[Address]:
-        """Return the members to which the peer must connect, because documents cannot reach them through its neighbors.
+        """List the members that documents cannot reach through this peer's neighbors, so that it must connect to them.
 
-        In a swarm of eight or more, a member is connected to only a few others.
+        Returns:
+            Their addresses. They matter in a swarm of eight or more, where a member has only a few neighbors.
         """
         return ()
 
@@ -124,8 +158,25 @@ class DocumentType(ABC):
 
 
 def content_id(data: bytes) -> str:
-    """Return an ID that is derived from a document's bytes."""
+    """Derive an ID from a document.
+
+    Args:
+        data: Its bytes.
+
+    Returns:
+        The first 32 hexadecimal digits of their SHA-256 hash.
+    """
     return hashlib.sha256(data).hexdigest()[:32]
+
+
+def require_protocol_name(name: str) -> str:
+    """Return the name of a type of documents or of a stream. Raise `ConfigError` if it cannot be part of a protocol ID."""
+    if not isinstance(name, str) or not re.fullmatch(r"[a-z0-9.-]{1,64}", name):
+        raise ConfigError(
+            f"Invalid name for a stream or a type of documents: {name!r:.80}.",
+            "Use 1 to 64 lowercase letters, digits, dots and dashes.",
+        )
+    return name
 
 
 @dataclass
@@ -194,7 +245,16 @@ class DocumentStore:
         self._wakeup = trio.Event()
 
     def register(self, kind: DocumentType) -> None:
-        """Start to exchange a type of documents."""
+        """Start to exchange a type of documents.
+
+        Args:
+            kind: The type, with its stored documents.
+
+        Raises:
+            ConfigError: If its name is invalid, or another class has it.
+        """
+        if type(self._types.get(require_protocol_name(kind.name), kind)) is not type(kind):
+            raise ConfigError(f"Two types of documents have the name {kind.name!r}.", "Give yours another `name`.")
         self._types[kind.name] = kind
         self._caught_up[kind.name] = trio.Event()
         self._host.handle(DOCUMENTS_PROTOCOL_ID, self._answer_comparison)
@@ -203,15 +263,16 @@ class DocumentStore:
             link.is_compared = False
         self.wake()
 
-    def __contains__(self, name: str) -> bool:
-        return name in self._types
-
     def wake(self) -> None:
         """Send new documents now, instead of within `POLL_INTERVAL`."""
         self._wakeup.set()
 
     def retry_now(self, kind: DocumentType) -> None:
-        """Repeat what has failed, and count a member as unresponsive only if it fails again."""
+        """Repeat what has failed, and count a member as unresponsive only if it fails again.
+
+        Args:
+            kind: A registered type.
+        """
         for link in self._links.values():
             link.retries.reset()
             if (progress := link.types.get(kind.name)) is not None:
@@ -221,25 +282,64 @@ class DocumentStore:
     # What the members have
 
     def caught_up(self, kind: DocumentType) -> trio.Event:
-        """Return an event that is set once this member has had all documents of a type that some other member has."""
+        """Find out when this member has had all documents of a type that some other member has.
+
+        Args:
+            kind: A registered type.
+
+        Returns:
+            An event that is set from then on.
+        """
         return self._caught_up[kind.name]
 
     def has_delivered(self, kind: DocumentType, id_: str, member: Address) -> bool:
-        """Return whether a member has, or has declined, a document."""
+        """Find out whether a partner has had a document.
+
+        Args:
+            kind: A registered type.
+            id_: The document's ID.
+            member: The member's address.
+
+        Returns:
+            Whether it has the document, or has declined it.
+        """
         progress = self._progress(kind, member)
         return progress is not None and id_ in progress.known
 
     def label_of(self, kind: DocumentType, member: Address) -> str | None:
-        """Return a member's label for a type, or None if it is not known to have the type."""
+        """Look up a partner's `DocumentType.label`.
+
+        Args:
+            kind: A registered type.
+            member: The member's address.
+
+        Returns:
+            The label, or None if the member is not known to have the type.
+        """
         progress = self._progress(kind, member)
         return None if progress is None else progress.label
 
     def partners(self, kind: DocumentType) -> frozenset[Address]:
-        """Return the members with which a type is exchanged."""
+        """List the members with which a type is exchanged.
+
+        Args:
+            kind: A registered type.
+
+        Returns:
+            The connected members and the type's distant recipients.
+        """
         return self._host.connected().union(kind.distant_recipients())
 
     def is_unresponsive(self, kind: DocumentType, member: Address) -> bool:
-        """Return whether a member lacks the type, or the last attempt to exchange it with that member has failed."""
+        """Find out whether waiting for a partner is pointless for now.
+
+        Args:
+            kind: A registered type.
+            member: The member's address.
+
+        Returns:
+            Whether it lacks the type, or the last attempt to exchange the type with it has failed.
+        """
         if (link := self._links.get(member)) is None:
             return False
         if (progress := link.types.get(kind.name)) is None:
@@ -247,7 +347,14 @@ class DocumentStore:
         return progress.retries.delay > 0
 
     def is_synced(self, kind: DocumentType) -> bool:
-        """Return whether every partner that responds has had all documents of a type that are meant for it."""
+        """Find out whether anything is left to send.
+
+        Args:
+            kind: A registered type.
+
+        Returns:
+            Whether every partner that responds has had all documents of the type that are meant for it.
+        """
         ids = frozenset(kind.ids())
         for member in self.partners(kind):
             progress = self._progress(kind, member)
@@ -262,16 +369,12 @@ class DocumentStore:
 
     # The background task
 
-    @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        """Exchange documents for the duration of an `async with` block."""
-        with unwrapped():
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._run, nursery)
-                yield
-                nursery.cancel_scope.cancel()
+    async def run(self, nursery: trio.Nursery) -> None:
+        """Exchange documents until cancelled. The peer calls this.
 
-    async def _run(self, nursery: trio.Nursery) -> None:
+        Args:
+            nursery: The nursery for the tasks that send them.
+        """
         next_poll = -math.inf
         while True:
             self._wakeup = trio.Event()

@@ -361,10 +361,9 @@ class PeerMainLoop:
 
     async def _execute(self, action: act.Action) -> None:
         handler = partial(self._handlers[type(action)], action)
-        wrapper = self._ctx.hooks.wrap_action
         try:
             with unwrapped():
-                await (handler() if wrapper is None else wrapper(action, handler))
+                await self._ctx.extensions.run_guarded(action, handler)
         except SwarmError as error:
             self._ctx.emit("trouble", self._ctx.view.round, action=type(action).__name__, error=str(error))
             self._work_timer.record_result(action, has_failed=True)

@@ -10,7 +10,7 @@ from functools import partial
 from numbers import Real
 from os import PathLike
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, TypedDict
+from typing import Any, Literal, Protocol, TypeAlias, TypedDict
 
 from swarmp2p.common.files import anchor_path, expand_user
 from swarmp2p.control.terms.invitation import Invitation
@@ -53,6 +53,17 @@ def require_true_or_false(name: str, value: object) -> None:
     """Raise `ConfigError` for a value such as "no", which Python would take as true."""
     if value not in (True, False):
         raise ConfigError(f"Invalid value for `{name}`: {value!r:.60}.", "Pass True or False.")
+
+
+class ExtensionLike(Protocol):
+    """The shape of `peer.extension.Extension`, which lies above the options."""
+
+    def start(self, swarm: Any, /) -> None: ...
+
+
+def _is_extension(value: object) -> bool:
+    start = getattr(value, "start", None)
+    return callable(start) and not isinstance(value, type) and not inspect.iscoroutinefunction(start)
 
 
 def parse_integer_option(name: str, value: Any, minimum: int = 1) -> int:
@@ -170,6 +181,7 @@ class MemberKeywords(TypedDict, total=False):
     ipfs: str | None
     max_storage_mb: int | None
     mdns: bool
+    extensions: Sequence[ExtensionLike]
 
 
 class OpenKeywords(MemberKeywords, total=False):
@@ -224,6 +236,7 @@ class PeerOptions:
     ipfs: str | None = field(default=None, repr=False)  # A URL can hold a password.
     max_storage_mb: int | None = None
     mdns: bool = False
+    extensions: Sequence[ExtensionLike] = ()
 
     def __post_init__(self) -> None:
         for name in ("home", "invitation", "local_model"):
@@ -262,6 +275,11 @@ class PeerOptions:
                 "Pass the number of outside IPFS nodes that may connect, or 0 for none.",
             )
         require_true_or_false("mdns", self.mdns)
+        if not isinstance(self.extensions, Sequence) or not all(map(_is_extension, self.extensions)):
+            raise ConfigError(
+                f"Invalid value for `extensions`: {self.extensions!r:.60}.",
+                "Pass a list of objects whose method `start` is not async. See docs/guides/advanced/extensions.md.",
+            )
         if self.max_storage_mb is not None:
             object.__setattr__(self, "max_storage_mb", parse_integer_option("max_storage_mb", self.max_storage_mb))
         if self.ipfs is not None:

@@ -127,7 +127,7 @@ class Participation:
         await self.models.save_best()
         await self.save_progress()
         await self.main_loop.contributions.complete()
-        if not self.context.is_nested:
+        if not self.context.extensions.owns_weights:
             await load_final_model(self.context, self.models, self.main_loop.line)
 
     async def save_progress(self) -> None:

@@ -22,6 +22,7 @@ from swarmp2p.common.home import (
     shared_evaluations_folder,
 )
 from swarmp2p.common.identity import address_from_public_key, public_key_from_multiaddr
+from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.chain.accounts import build_not_a_member_error
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.enrollment import (
@@ -89,6 +90,7 @@ from swarmp2p.peer.connections.transfers import (
     open_tls_connection_manager,
 )
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.extension import Swarm
 from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.learner import LearnerThread, is_subprocess_learner
 from swarmp2p.peer.options import (
@@ -292,13 +294,19 @@ async def open_on_layers(
 async def open_context_from_resources(
     layers: OpenedPeerResources, options: PeerOptions, hooks: PeerHooks | None = None
 ) -> AsyncIterator[Context]:
-    """Enroll if necessary, open the content store, and yield the peer's shared state."""
+    """Enroll if necessary, open the content store, start the extensions, and yield the peer's shared state."""
     with claim_model(options.learner, layers.home.key.address) as claim:
-        async with _open_context(layers, options, hooks) as context, context.documents.running():
+        async with _open_context(layers, options, hooks) as context:
             claim.has_ended = lambda: context.view.phase is Phase.STOPPED
             context.site.learner.watch = claim.watch
             context.site.learner.observe_training = claim.observe_training
-            yield context
+            with unwrapped():
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(context.documents.run, nursery)
+                    for extension in options.extensions:
+                        extension.start(Swarm(context, nursery))
+                    yield context
+                    nursery.cancel_scope.cancel()
 
 
 @asynccontextmanager

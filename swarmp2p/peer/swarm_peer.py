@@ -24,6 +24,7 @@ from swarmp2p.dataplane.network.interface import OpenHost
 from swarmp2p.ml.merge.tensors import ArrayFramework, validate_model_output_path
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status, StepHook
+from swarmp2p.peer.extension import Extension
 from swarmp2p.peer.files.saved_models import ModelKind, parse_model_kind, require_array_framework
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_member
@@ -125,6 +126,7 @@ class SwarmPeer:
         max_storage_mb: int | None = None,
         mdns: bool = False,
         on_message: Callable[[str], object] | None = None,
+        extensions: Sequence[Extension] = (),
     ) -> AsyncIterator["SwarmPeer"]:
         """Take part in a swarm for the duration of an `async with` block.
 
@@ -181,6 +183,7 @@ class SwarmPeer:
             mdns: Whether to find members on the local network by multicast DNS, after their addresses have changed. The
                 local setting `mdns` turns this on too.
             on_message: A function that receives progress messages about tickets and validators. By default, they are logged.
+            extensions: Objects that add documents, streams, checks or tasks to the peer (docs/guides/advanced/extensions.md).
 
         Yields:
             The running peer.
@@ -199,7 +202,7 @@ class SwarmPeer:
             settings=settings, on_step=on_step, content=content, network=network, max_ipfs_peers=max_ipfs_peers,
             announce=announce,
             share_results=share_results, share_local_model=share_local_model, local_model=local_model, ipfs=ipfs,
-            max_storage_mb=max_storage_mb, mdns=mdns,
+            max_storage_mb=max_storage_mb, mdns=mdns, extensions=extensions,
         )  # fmt: skip
         async with cls._start(MemberSetup.of(options, manifest, on_message), open_member) as peer:
             yield peer

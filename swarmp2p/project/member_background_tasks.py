@@ -3,7 +3,6 @@
 They are the training script and its changes, the ticket server that offers it, and the notices for the dashboard.
 """
 
-import itertools
 import logging
 import os
 from collections.abc import Callable, Iterable, Mapping
@@ -14,6 +13,7 @@ from typing import Any
 import trio
 from multiformats import CID
 
+from swarmp2p import timeouts
 from swarmp2p.common.default_outputs import ForeignFileAction, install_output, staging_path
 from swarmp2p.common.file_names import BEST_MODEL_FILE, INITIAL_MODEL_FILE, MANIFEST_FILE
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, Home
@@ -28,11 +28,12 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.peer import Round, SwarmPeer
-from swarmp2p.peer.context import Context
+from swarmp2p.peer.extension import Swarm
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_server import TicketServer
 from swarmp2p.peer.options import round_to_two_significant_digits as round_to_two_significant_digits
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.programs.project_dir import (
     BASELINE_METRICS_FILE,
     BASELINE_MODEL_FILE,
@@ -47,8 +48,8 @@ from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.fits.decisions import Decisions, NodeOperator
 from swarmp2p.project.fits.progress import FitProgress, describe_next_fit
 from swarmp2p.project.founding.partner_ticket_server import PartnerTicketServer
-from swarmp2p.project.member_name_sync import MemberNameExchangeService
-from swarmp2p.project.program_versions import ScriptChangeSignatureTally, ScriptChangeSyncService, TrainingScriptStore
+from swarmp2p.project.member_name_sync import MemberNames
+from swarmp2p.project.program_versions import ScriptChanges, ScriptChangeSignatureTally, TrainingScriptStore
 from swarmp2p.project.reviews.document import warn_of_unapproved_ports_and_paths
 from swarmp2p.project.reviews.network import NetworkSettings
 from swarmp2p.project.reviews.program_kinds import kind_in, kind_of
@@ -64,7 +65,7 @@ from swarmp2p.sandbox.script_info import read_swarm_progress
 _log = logging.getLogger(__name__)
 
 SCRIPT_CHANGE_POLL_INTERVAL = 2.0
-"""Seconds between polls for training script changes. Each poll goes to a different member."""
+"""Seconds between checks of the stored script changes, to which a command may add. A check causes no traffic."""
 _UNSANDBOXED_SCRIPT_WARNING = (
     "The training script is running without a sandbox, so it can read your private key and files and access the network.",
     "Install bubblewrap, then run `swarmp2p run` without `--no-sandbox`.",
@@ -74,7 +75,7 @@ _UNSANDBOXED_SCRIPT_WARNING = (
 class MemberNodeServices:
     """The training script and supporting services of a member with a project directory.
 
-    Use it as a context manager around the member's peer.
+    Use it as a context manager around the member's peer, of which it is an extension.
 
     Args:
         runner: The project directory and the settings for running its training script.
@@ -83,6 +84,9 @@ class MemberNodeServices:
         on_script_output: Receives each line that the script prints. With None, no script is run and the node only
             follows changes of the script.
     """
+
+    _swarm: Swarm
+    _changes: ScriptChanges
 
     def __init__(
         self,
@@ -110,7 +114,6 @@ class MemberNodeServices:
         self._description = describe_home(runner.home, runner.folder / MANIFEST_FILE)
         self.study_run = StudyRunSettings.load(runner.folder.path)
         """The settings of the run if the project directory belongs to a study, whose sites and script are fixed."""
-        self._gate: RoundGate | None = None
 
     def __enter__(self) -> "MemberNodeServices":
         with ExitStack() as stack:
@@ -172,8 +175,6 @@ class MemberNodeServices:
             }.items()
             if value
         }
-        if self.study_run is not None:
-            script_options["on_step"] = self._check_step
         other_overrides = {
             name: value for name, value in overrides.items() if name not in ("share_results", "share_local_model")
         }
@@ -191,7 +192,7 @@ class MemberNodeServices:
                 warn_of_unapproved_ports_and_paths(
                     self._runner, self._programs.load_active(self._folder, self._manifest), network
                 )
-        return {**script_options, **other_overrides, "home": self._home, "learner": learner}
+        return {**script_options, **other_overrides, "home": self._home, "learner": learner, "extensions": [self]}
 
     def _update_sharing(self, share_results: str | None, share_local_model: bool | None) -> NodeSettings:
         """Store and report what this site shares with other members, and return the node's settings."""
@@ -204,46 +205,54 @@ class MemberNodeServices:
             self._report(notice)
         return settings
 
-    def _check_step(self, name: str, *_: object) -> None:
-        """Pass a step of a round to the gate of a study's run, which `attach` creates."""
-        if self._gate is not None:
-            self._gate.on_step(name)
+    def start(self, swarm: Swarm) -> None:
+        """Connect the training script to the peer and start the node's services, as an `Extension`."""
+        self._swarm = swarm
+        swarm.models.restore_initial_from(self._folder / INITIAL_MODEL_FILE)
+        if self._learner is not None:
+            self._learner.get_progress = lambda: read_swarm_progress(swarm)
+        if self.study_run is None:
+            self._offer_operator(swarm)
+            self._start_services(swarm)
+        elif self.study_run.round_log:
+            swarm.check_steps(RoundGate(swarm, self.study_run).on_step)
+            swarm.models.require_record()
 
     def attach(self, peer: SwarmPeer, nursery: trio.Nursery) -> None:
-        """Connect the training script to the peer and start the node's services. Call this as soon as the peer is open."""
-        ctx, learner = peer.context, self._learner
-        ctx.stored_models.first_model_file = self._folder / INITIAL_MODEL_FILE
-        if learner is not None:
-            learner.get_progress = lambda: read_swarm_progress(ctx)
-            learner.export = lambda which, path: peer.export_held(path, which)
-        if self.study_run is None:
-            self._offer_operator(ctx)
-            self.start_services(ctx, nursery)
-        elif self.study_run.round_log:
-            self._gate = RoundGate(ctx, self.study_run)
-            ctx.record.require()
+        """Let the training script export models. Call this as soon as the peer is open."""
+        if self._learner is not None:
+            self._learner.export = lambda which, path: peer.export_held(path, which)
 
-    def _offer_operator(self, ctx: Context) -> None:
+    def _offer_operator(self, swarm: Swarm) -> None:
         """Let the script of a table's fit ask this site's operator."""
         if self._learner is not None and self._learner.manages_rounds:
             self._learner.operator = operator = NodeOperator(
                 Decisions(self._home, self._manifest.contract),
-                lambda: {*self._manifest.founders, *(member.owner for member in ctx.view.members)},
-                lambda: ctx.view.phase is Phase.STOPPED,
+                lambda: {*self._manifest.founders, *(member.owner for member in swarm.view.members)},
+                lambda: swarm.view.phase is Phase.STOPPED,
                 self._report,
             )
             self._stack.callback(operator.close)
 
-    def start_services(self, ctx: Context, nursery: trio.Nursery) -> None:
-        """Start serving invited sites that present an invitation ticket, and exchanging proposed training script
-        changes with other members.
-        """
-        ticket_server = PartnerTicketServer(self._folder, self._home, ctx.site.key, self._manifest, self._report)
-        ticket_server.set_founded(self._manifest, ctx.contract, ctx.clock)
-        if ctx.tls is not None:
-            ticket_server.attach(ctx.tls.relay)
-        nursery.start_soon(self._poll_members, ctx, ScriptChangeSyncService(ctx.host, self._programs), nursery)
-        nursery.start_soon(self._watch_changes, ctx, ticket_server)
+    def _start_services(self, swarm: Swarm) -> None:
+        """Answer the tickets of invited sites, and exchange script changes and names with the other members."""
+        ticket_server = PartnerTicketServer(self._folder, self._home, swarm.key, self._manifest, self._report)
+        ticket_server.set_founded(self._manifest, swarm.contract, lambda: swarm.now)
+        if swarm.relay is not None:
+            ticket_server.attach(swarm.relay)
+        self._changes = ScriptChanges(swarm, self._programs)
+        MemberNames(swarm, names_file(self._folder / MANIFEST_FILE), lambda: self._invitees)
+        swarm.start_soon(self._watch_changes, swarm, ticket_server)
+
+    async def pass_on_changes(self) -> None:
+        """Wait until every connected member that responds has this site's script changes."""
+        if len(self._swarm.view.members) > 1:
+            with trio.move_on_after(timeouts.adapt(timeouts.DIAL)):
+                await self._swarm.documents.caught_up(self._changes).wait()
+        await self._changes.refresh()
+        self._swarm.documents.retry_now(self._changes)
+        while not self._swarm.documents.is_synced(self._changes):
+            await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL / 4)
 
     def on_merged(self, round_: Round, best: CID) -> None:
         """Record this member's metric and notify the training script after the peer has loaded a merged model."""
@@ -289,23 +298,23 @@ class MemberNodeServices:
         else:
             return False
         self._report(f"This machine hosts {hosted}, which stays available to the other members until you press Ctrl-C.")
-        ctx = peer.context
-        while ctx.view.phase is Phase.STOPPED:
-            await ctx.wait_for_new_view()
+        while self._swarm.view.phase is Phase.STOPPED:
+            await self._swarm.wait_for_change()
         return True
 
     async def _save_model(self, peer: SwarmPeer) -> str:
         """Export the best model unless it is an untrained fit, and return the message for the user."""
         kind = kind_in(self._folder.path)
+        capabilities = LearnerCapabilities(self._learner)
         path = final_model_path(self._folder.path, self._home)
         exported = self._home / SCRATCH_DIR / BEST_MODEL_FILE
         # A study needs the file of every run, and lists its failures itself.
-        if self.study_run is None and peer.context.site.learner.capabilities.manages_rounds:
+        if self.study_run is None and capabilities.manages_rounds:
             await peer.export(exported)
             fitted = FittedModel.read(exported)
             exported.unlink()
             if fitted.is_untrained:
-                view = peer.context.view
+                view = self._swarm.view
                 cause = FitProgress.read(
                     self._folder.path, self._home, self._manifest, view, self._read_names()
                 ).problem
@@ -317,7 +326,7 @@ class MemberNodeServices:
             # The folder of a study's run holds no files of the user, but those of earlier attempts.
             action: ForeignFileAction = "move aside" if self.study_run is None else "replace"
             await trio.to_thread.run_sync(install_output, staged, path, self._home, action)
-        selects_own_model = peer.context.site.learner.capabilities.shares_statistics
+        selects_own_model = capabilities.shares_statistics
         label = self._manifest.default_model if peer.result.is_best_judged or selects_own_model else "latest"
         self._final_notices = [(kind.describe_saved_model(str(path), label),)]
         return kind.describe_saved_model(os.path.relpath(path), label) + kind.describe_results(
@@ -331,40 +340,14 @@ class MemberNodeServices:
 
     # Training script changes
 
-    async def _poll_members(self, ctx: Context, change_sync: ScriptChangeSyncService, nursery: trio.Nursery) -> None:
-        """Ask one connected member after another for training script changes and member names."""
-        names = MemberNameExchangeService(ctx.host, self._home, names_file(self._folder / MANIFEST_FILE))
-        nursery.start_soon(self._connect_to_inviters, ctx, names)
-        # Members start at different positions, so they do not all ask the same one.
-        for turn in itertools.count(ctx.site.key.address[0]):
-            if members := sorted(ctx.host.connected()):
-                member, owners = members[turn % len(members)], {entry.owner for entry in ctx.view.members}
-                nursery.start_soon(change_sync.sync_from, member, build_script_change_vote_counter(ctx))
-                nursery.start_soon(names.request_names, member, owners | self._invitees)
-            await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL)
-
-    async def _connect_to_inviters(self, ctx: Context, names: MemberNameExchangeService) -> None:
-        """Look beyond the neighbors for a missing name, because only the member that issued a ticket serves its name."""
-        tried: set[tuple[Address, Address]] = set()
-        while True:
-            await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL * (1 + len(ctx.host.connected())))
-            if distant := ctx.reachable_members() - ctx.host.connected():
-                with suppress(SwarmError, OSError):
-                    invited = {entry.owner for entry in ctx.view.members} - {*ctx.config.founders}
-                    untried = {*itertools.product(distant, names.find_unnamed(invited | self._invitees))} - tried
-                    if untried:
-                        member, _ = min(untried)
-                        tried |= {pair for pair in untried if pair[0] == member}
-                        await ctx.request_session(member)
-
-    async def _watch_changes(self, ctx: Context, ticket_server: TicketServer) -> None:
+    async def _watch_changes(self, swarm: Swarm, ticket_server: TicketServer) -> None:
         last_error = ""
         while True:
             try:
                 await trio.to_thread.run_sync(
                     self._process_changes,
-                    build_script_change_vote_counter(ctx),
-                    ctx,
+                    ScriptChangeSignatureTally.of(swarm),
+                    swarm,
                     ticket_server,
                     abandon_on_cancel=True,
                 )
@@ -374,7 +357,7 @@ class MemberNodeServices:
                 last_error = str(error)
             await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL)
 
-    def _process_changes(self, tally: ScriptChangeSignatureTally, ctx: Context, ticket_server: TicketServer) -> None:
+    def _process_changes(self, tally: ScriptChangeSignatureTally, swarm: Swarm, ticket_server: TicketServer) -> None:
         """Act on proposed training script changes, and switch to one that the members have voted for and this site has
         approved.
 
@@ -407,17 +390,17 @@ class MemberNodeServices:
             if self._learner is not None:
                 self._learner.schedule_script_change(None)  # Cancel a pending switch that this change supersedes.
             if ballot_or_invitation_id(open_[0]) in accepted:
-                self._switch_program(open_[0], tally, ctx)
+                self._switch_program(open_[0], tally, swarm)
 
     def _switch_program(
-        self, change: TrainingScriptChangeProposal, tally: ScriptChangeSignatureTally, ctx: Context
+        self, change: TrainingScriptChangeProposal, tally: ScriptChangeSignatureTally, swarm: Swarm
     ) -> None:
         program = self._programs.get(change.body.files)
         if program is None:
             return
 
         def on_switched() -> None:
-            self._change_log.record(change, replace(tally, view=ctx.view), is_used=True)
+            self._change_log.record(change, replace(tally, view=swarm.view), is_used=True)
             self._programs.switch_to(self._folder, self._manifest, change)
             self._report(f"Switched to the new training script (change {change.body.number}).")
 
@@ -426,13 +409,6 @@ class MemberNodeServices:
         else:
             self._learner.schedule_script_change((self._make_starter(program), on_switched))
         self._switching_to = ballot_or_invitation_id(change)
-
-
-def build_script_change_vote_counter(ctx: Context) -> ScriptChangeSignatureTally:
-    """Build a counter of members' signatures on proposed training script changes, from the contract state that a
-    running peer currently sees.
-    """
-    return ScriptChangeSignatureTally(ctx.manifest, ctx.config, ctx.domain, ctx.view, ctx.clock())
 
 
 def describe_script_change_status(

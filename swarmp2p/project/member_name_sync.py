@@ -1,78 +1,78 @@
 """Sharing of the names of the partners whom a member invited, so that no member sees a bare address."""
 
 import json
-import logging
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 import trio
 
 from swarmp2p.common.member_names import read_names, with_names
+from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
-from swarmp2p.dataplane.network.interface import PREFIX, Host, Stream
-from swarmp2p.dataplane.network.streams import receive_until_eof, send_request_and_read_response, send_with_eof
+from swarmp2p.peer.extension import DocumentType, Swarm, content_id
 from swarmp2p.peer.hosting.ticket_messages import MEMBER_NAME_PATTERN
 from swarmp2p.peer.hosting.ticket_store import TicketStore
 
-_log = logging.getLogger(__name__)
 
-MEMBER_NAMES_PROTOCOL_ID = f"{PREFIX}/names"
-"""The libp2p protocol for member names.
+class MemberNames(DocumentType):
+    """The names on the tickets that a member has issued, as one document. Nobody passes it on.
 
-The request is empty. The response is a JSON object that maps each ticket holder's address to the name on its ticket.
-"""
-MAX_RESPONSE_BYTES = 256 * 1024
+    Names from other members are added to `names_file`, which itself is never sent. A name that is in use is ignored.
 
-
-class MemberNameExchangeService:
-    """A service through which members exchange the display names that belong to their addresses.
-
-    It serves the names on the invitation tickets that this member issued, and adds names from other members to
-    `names_file`. That file itself is never sent.
+    Args:
+        swarm: The peer's swarm.
+        names_file: The site's own names for the members.
+        invitees: Returns the accounts that need a name although they are not members yet.
     """
 
-    def __init__(self, host: Host, home: Path, names_file: Path) -> None:
-        self._host, self._tickets, self._file = host, TicketStore(home), names_file
-        self._members_being_asked: set[Address] = set()
-        host.handle(MEMBER_NAMES_PROTOCOL_ID, self._serve)
+    name = "names"
+    max_bytes = 256 * 1024
 
-    async def _serve(self, stream: Stream, member: Address) -> None:
-        await receive_until_eof(stream, 0)
-        tickets = (await trio.to_thread.run_sync(self._tickets.all)).values()
-        await send_with_eof(
-            stream, json.dumps({f"0x{ticket.holder}": ticket.name for ticket in tickets if ticket.holder}).encode()
-        )
+    def __init__(self, swarm: Swarm, names_file: Path, invitees: Callable[[], Collection[Address]]) -> None:
+        self._swarm = swarm
+        self._file = names_file
+        self._invitees = invitees
+        self._tickets = TicketStore(swarm.home)
+        self._own: dict[str, bytes] = {}
+        self._offered: dict[Address, dict[str, object]] = {}
+        """Each member's latest names. One may arrive before its owner is known to be invited."""
+        swarm.documents.register(self)
 
-    def find_unnamed(self, wanted: Collection[Address]) -> set[Address]:
-        return {*wanted} - read_names(self._file).keys()
+    def ids(self) -> Collection[str]:
+        return self._own.keys()
 
-    async def request_names(self, member: Address, wanted: Collection[Address]) -> None:
-        """Ask `member` for the display names of those `wanted` addresses that have no name stored locally yet. A name
-        that is already in use is ignored.
-        """
-        if member in self._members_being_asked:
-            return
-        self._members_being_asked.add(member)
+    def distant_recipients(self) -> Collection[Address]:
+        return self._swarm.online() if self._own else ()
+
+    async def read(self, id_: str) -> bytes:
+        return self._own[id_]
+
+    async def add(self, data: bytes, sender: Address) -> None:
         try:
-            if unnamed := self.find_unnamed(wanted):
-                offered = parse_untrusted_json(
-                    await send_request_and_read_response(
-                        self._host, member, MEMBER_NAMES_PROTOCOL_ID, b"", MAX_RESPONSE_BYTES
-                    )
-                )
-                for address in (f"0x{item.hex()}" for item in sorted(unnamed)):
-                    name, taken = (
-                        offered.get(address, ""),
-                        {item.casefold() for item in read_names(self._file).values()},
-                    )
-                    if (
-                        MEMBER_NAME_PATTERN.fullmatch(name)
-                        and name.casefold() not in taken
-                        and not name.startswith("0x")
-                    ):
-                        with_names(self._file, {address: name})
-        except Exception as error:  # No answer of another member may stop this node.
-            _log.info("Could not fetch member names from 0x%s: %r", member.hex(), error)
-        finally:
-            self._members_being_asked.remove(member)
+            names = parse_untrusted_json(data)
+        except ValueError:
+            names = None
+        if not isinstance(names, dict):
+            raise MessageRefused("The names are not a JSON object.")
+        self._offered[sender] = names
+
+    async def refresh(self) -> None:
+        tickets = (await trio.to_thread.run_sync(self._tickets.all)).values()
+        names = {f"0x{ticket.holder}": ticket.name for ticket in tickets if ticket.holder}
+        data = json.dumps(names, sort_keys=True).encode()
+        self._own = {content_id(data): data} if names else {}
+        if self._offered:
+            wanted = {*self._invitees(), *(member.owner for member in self._swarm.view.members)}
+            await trio.to_thread.run_sync(self._store_missing, wanted, [*self._offered.values()])
+
+    def _store_missing(self, wanted: set[Address], offers: list[dict[str, object]]) -> None:
+        known = read_names(self._file)
+        for account in sorted(wanted - known.keys()):
+            address = f"0x{account.hex()}"
+            taken = {name.casefold() for name in known.values()}
+            for name in (offer.get(address) for offer in offers):
+                is_valid = isinstance(name, str) and MEMBER_NAME_PATTERN.fullmatch(name) and not name.startswith("0x")
+                if is_valid and str(name).casefold() not in taken:
+                    known = with_names(self._file, {address: str(name)})
+                    break

@@ -8,7 +8,7 @@ import json
 import logging
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -32,28 +32,19 @@ from swarmp2p.control.terms.program_bundle import (
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.eip712 import signing_digest
-from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.errors import ConfigError, ContentUnavailable, MessageRefused, SwarmError
 from swarmp2p.core.types import Address, Digest
-from swarmp2p.core.untrusted_json import parse_untrusted_json
-from swarmp2p.dataplane.network.interface import PREFIX, Host, Stream
 from swarmp2p.dataplane.network.streams import (
     STREAM_IDLE_TIMEOUT,
-    receive_until_eof,
-    send_request_and_read_response,
-    send_with_eof,
 )
+from swarmp2p.peer.extension import DocumentType, Swarm, content_id
 from swarmp2p.programs.program_kinds import kind_of
 from swarmp2p.programs.project_dir import TRAINING_SCRIPT_VERSIONS_DIR, ProjectDir
 
 _log = logging.getLogger(__name__)
 
-SCRIPT_CHANGE_PROTOCOL_ID = f"{PREFIX}/program"
-"""The libp2p protocol for training script changes, with one stream per request.
-
-A request with a script's digest returns its files. An empty request returns the changes that the member knows of.
-"""
-MAX_SCRIPT_CHANGE_LIST_BYTES = 1 << 22
-"""The size limit for the list of changes that another member sends."""
+SCRIPT_STREAM = "script"
+"""The name of the stream on which a request with a script's digest returns its files."""
 MAX_SCRIPT_VERSION_NUMBER_JUMP = 100
 """The largest amount by which a proposed change's number may exceed the last agreed one.
 
@@ -104,6 +95,11 @@ class ScriptChangeSignatureTally:
     domain: bytes
     view: View
     now: float
+
+    @classmethod
+    def of(cls, swarm: Swarm) -> "ScriptChangeSignatureTally":
+        """Return the counter for the contract state that a running peer sees now."""
+        return cls(swarm.terms, swarm.config, swarm.domain, swarm.view, swarm.now)
 
     def signatures(self, change: TrainingScriptChangeProposal) -> dict[Address, bytes]:
         """Return one valid signature for each member that has signed the proposed training script `change`, keyed by
@@ -372,68 +368,71 @@ def _serialize_script_change_state(state: StoredScriptChangeState) -> dict[str, 
     return {"papers": changes, "accepted": sorted(state.accepted), "running": state.running, "placed": state.placed}
 
 
-class ScriptChangeSyncService:
-    """The service through which members request training script changes and their files from each other.
+class ScriptChanges(DocumentType):
+    """The proposed and agreed changes of the training script, as a type of documents.
 
     Unlike votes, changes are sent with all their signatures and are served indefinitely. A member that was offline for
-    a month still has to learn which script the others train with.
+    a month still has to learn which script the others train with. A change counts as held only once its files are, so
+    whoever offers a change can provide them.
     """
 
-    def __init__(self, host: Host, programs: TrainingScriptStore) -> None:
-        self._host, self._programs = host, programs
+    name = "script-changes"
+
+    def __init__(self, swarm: Swarm, programs: TrainingScriptStore) -> None:
+        self._swarm = swarm
+        self._programs = programs
+        self._documents: dict[str, bytes] = {}
         self._send_limiter = trio.CapacityLimiter(2)
-        self._members_being_asked: set[Address] = set()
         self._download_deadlines: dict[Digest, float] = {}
         """The scripts that are being downloaded, each with the time after which another member is asked as well."""
-        host.handle(SCRIPT_CHANGE_PROTOCOL_ID, self._serve)
+        swarm.serve(SCRIPT_STREAM, self._pack_script, max_bytes=32)
+        swarm.documents.register(self)
 
-    async def _serve(self, stream: Stream, member: Address) -> None:
-        digest = await receive_until_eof(stream, 32)
-        if not digest:
-            changes = (await trio.to_thread.run_sync(self._programs.read_state)).changes.values()
-            await send_with_eof(stream, json.dumps([change.to_json() for change in changes]).encode())
-            return
+    def ids(self) -> Collection[str]:
+        return self._documents.keys()
+
+    async def read(self, id_: str) -> bytes:
+        return self._documents[id_]
+
+    async def refresh(self) -> None:
+        tally = ScriptChangeSignatureTally.of(self._swarm)
+
+        def serialize() -> Iterator[bytes]:
+            for change in self._programs.read_state().changes.values():
+                signatures = (*sorted(tally.signatures(change).values()),)
+                if signatures and self._programs.path(change.body.files).exists():
+                    yield replace(change, signatures=signatures).to_json().encode()
+
+        self._documents = {content_id(data): data for data in await trio.to_thread.run_sync(list, serialize())}
+
+    async def add(self, data: bytes, sender: Address) -> None:
+        try:
+            change = TrainingScriptChangeProposal.from_json(data)
+        except SwarmError as error:
+            raise MessageRefused(str(error)) from None
+        tally = ScriptChangeSignatureTally.of(self._swarm)
+        kept = await trio.to_thread.run_sync(self._programs.merge_changes, tally, [change])
+        if any(each.body == change.body for each in kept):
+            await self._fetch(sender, change.body.files)
+        await self.refresh()
+        if len(tally.signatures(change)) < len(change.signatures):
+            raise SwarmError("A signer of the script change is not a member in this peer's view of the chain.")
+
+    async def _pack_script(self, digest: bytes, member: Address) -> bytes:
         async with self._send_limiter:
             program = await trio.to_thread.run_sync(self._programs.get, digest)
-            await send_with_eof(stream, b"" if program is None else program.to_bytes())
+            return b"" if program is None else program.to_bytes()
 
     async def _fetch(self, member: Address, digest: Digest) -> None:
-        if self._programs.path(digest).exists() or trio.current_time() < self._download_deadlines.get(digest, 0):
+        if self._programs.path(digest).exists():
             return
+        if trio.current_time() < self._download_deadlines.get(digest, 0):
+            raise ContentUnavailable("The script is being downloaded from another member, which may fail.")
         self._download_deadlines[digest] = trio.current_time() + timeouts.scale_for_latency(STREAM_IDLE_TIMEOUT)
         try:
-            if packed := await send_request_and_read_response(
-                self._host, member, SCRIPT_CHANGE_PROTOCOL_ID, digest, MAX_SERIALIZED_BUNDLE_BYTES
-            ):
-                await trio.to_thread.run_sync(
-                    lambda: self._programs.keep(TrainingScriptBundle.from_bytes(packed, digest))
-                )
+            packed = await self._swarm.request(member, SCRIPT_STREAM, digest, max_bytes=MAX_SERIALIZED_BUNDLE_BYTES)
+            if not packed:
+                raise ContentUnavailable("The member that offers a script change does not provide its files.")
+            await trio.to_thread.run_sync(lambda: self._programs.keep(TrainingScriptBundle.from_bytes(packed, digest)))
         finally:
             self._download_deadlines.pop(digest, None)
-
-    async def sync_from(self, member: Address, tally: ScriptChangeSignatureTally) -> None:
-        """Fetch the training script changes that `member` knows of, and any of their files that are missing here,
-        unless a request to it is already in progress.
-
-        A member that does not respond or sends invalid data is skipped.
-        """
-        if member in self._members_being_asked:
-            return
-        self._members_being_asked.add(member)
-        try:
-            texts = parse_untrusted_json(
-                await send_request_and_read_response(
-                    self._host, member, SCRIPT_CHANGE_PROTOCOL_ID, b"", MAX_SCRIPT_CHANGE_LIST_BYTES
-                )
-            )
-            received = [
-                TrainingScriptChangeProposal.from_json(str(text)) for text in texts[: len(tally.view.members) + 2]
-            ]
-            for change in (
-                await trio.to_thread.run_sync(self._programs.merge_changes, tally, received) if received else ()
-            ):
-                await self._fetch(member, change.body.files)
-        except Exception as error:  # Nothing that another member sends or does may stop this node.
-            _log.info("Could not fetch training script changes from member 0x%s: %r", member.hex(), error)
-        finally:
-            self._members_being_asked.remove(member)

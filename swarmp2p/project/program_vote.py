@@ -24,7 +24,6 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, Training
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
 from swarmp2p.core.errors import ConfigError, ContentUnavailable, HomeLocked
 from swarmp2p.core.messages import ProgramChange
-from swarmp2p.peer.chain.chain_watcher import ChainWatcher
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.programs.program_kinds import kind_of
@@ -105,9 +104,7 @@ class ScriptChangeVoteCommand:
     ) -> None:
         setup = MemberSetup(PeerOptions(**node.peer_options({})), self.runner.folder / MANIFEST_FILE, is_errand=True)
         async with open_member(setup) as member, trio.open_nursery() as nursery:
-            ctx = member.context
-            nursery.start_soon(ChainWatcher(ctx).run)
-            node.start_services(ctx, nursery)
+            nursery.start_soon(member.follow_chain)
             change = await work(False)
             if change is not None:
                 self.reviewer.say(
@@ -118,10 +115,7 @@ class ScriptChangeVoteCommand:
                     state := self._programs.read_state()
                 ).changes and state.running != ballot_or_invitation_id(change):
                     await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL / 4)
-                # Long enough for every connected member to poll this peer once.
-                await trio.sleep(
-                    SCRIPT_CHANGE_POLL_INTERVAL * len(ctx.reachable_members()) + SCRIPT_CHANGE_POLL_INTERVAL
-                )
+                await node.pass_on_changes()
             nursery.cancel_scope.cancel()
 
     async def _read_tally(self) -> ScriptChangeSignatureTally:

@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from swarmp2p.core.errors import LearnerFailed
-from swarmp2p.peer.context import Context
+from swarmp2p.peer.extension import Swarm
 from swarmp2p.peer.round.masking import masking_group_public_keys
 from swarmp2p.programs.study_run import RoundLog, StudyRunSettings, max_repeated_rounds
 
@@ -12,16 +12,16 @@ from swarmp2p.programs.study_run import RoundLog, StudyRunSettings, max_repeated
 class RoundGate:
     """A guard that keeps a peer within the sites and rounds that its operator approved."""
 
-    def __init__(self, ctx: Context, run: StudyRunSettings) -> None:
-        self._ctx, self._file, self._rounds_done = ctx, Path(run.round_log), run.rounds_done
-        self._max_rounds = run.rounds_done + ctx.manifest.max_rounds
-        self._site_of = dict(zip(ctx.manifest.founders, run.sites, strict=True))
+    def __init__(self, swarm: Swarm, run: StudyRunSettings) -> None:
+        self._swarm, self._file, self._rounds_done = swarm, Path(run.round_log), run.rounds_done
+        self._max_rounds = run.rounds_done + swarm.terms.max_rounds
+        self._site_of = dict(zip(swarm.terms.founders, run.sites, strict=True))
         self._log = RoundLog.load(self._file)
         self._training_round = 0
 
     @property
     def _merged_rounds(self) -> int:
-        return self._rounds_done + self._ctx.view.merged_rounds
+        return self._rounds_done + self._swarm.view.merged_rounds
 
     def on_step(self, name: str) -> None:
         """Check a step of a round before it takes effect.
@@ -29,16 +29,16 @@ class RoundGate:
         Raises:
             LearnerFailed: If the study does not permit the step. This ends the node.
         """
-        ctx = self._ctx
+        swarm = self._swarm
         if name not in ("train", "publish", "mask", "submit", "apply"):
             return
-        if not {member.address for member in ctx.view.members} <= self._site_of.keys():
+        if not {member.address for member in swarm.view.members} <= self._site_of.keys():
             raise _refusal("the run's swarm has a member that is not one of the study's sites")
         if name == "train":
             self._training_round = self._merged_rounds + 1
         elif name == "apply":
             self._require_approved(self._merged_rounds)
-        elif name == ("mask" if ctx.manifest.masked else "publish"):
+        elif name == ("mask" if swarm.terms.masked else "publish"):
             self._record_update(self._training_round)
 
     def _require_approved(self, round_: int) -> None:
@@ -52,18 +52,18 @@ class RoundGate:
         repeats = self._log.repeats + (round_ == self._log.last_round)
         if repeats > max_repeated_rounds(self._max_rounds):
             raise _refusal(f"the run has already repeated interrupted rounds {self._log.repeats:,} times")
-        group, model = self._mask_group(), self._ctx.view.head.hex()
+        group, model = self._mask_group(), self._swarm.view.head.hex()
         # The chain's host can invent a round number, but not a model.
         if (round_ == self._log.last_round or model == self._log.model) and group != self._log.mask_group:
             # This site cannot know whether anyone has the first sum, so it adds to no other sum from the same model.
             if {*group} < {*self._log.mask_group}:
-                self._save(replace(self._log, abandoned_swarm=self._ctx.manifest.name))
+                self._save(replace(self._log, abandoned_swarm=self._swarm.terms.name))
             raise _refusal(f"repeating round {round_:,} with other sites could reveal one site's update")
         self._save(replace(self._log, last_round=round_, repeats=repeats, mask_group=group, model=model))
 
     def _mask_group(self) -> list[str]:
-        ctx = self._ctx
-        members = masking_group_public_keys(ctx.view, ctx.config, ctx.store.me) if ctx.manifest.masked else {}
+        swarm = self._swarm
+        members = masking_group_public_keys(swarm.view, swarm.config, swarm.address) if swarm.terms.masked else {}
         return sorted(self._site_of[address] for address in members)
 
     def _save(self, log: RoundLog) -> None:

@@ -10,7 +10,7 @@ from swarmp2p.sandbox.messages import SwarmProgress
 from swarmp2p.sandbox.script_api import get_script_context
 
 if TYPE_CHECKING:
-    from swarmp2p.peer.context import Context
+    from swarmp2p.peer.extension import Swarm
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,18 +92,18 @@ def swarm_info() -> SwarmInfo:
     )
 
 
-def read_swarm_progress(ctx: "Context") -> SwarmProgress:
+def read_swarm_progress(swarm: "Swarm") -> SwarmProgress:
     """Return the progress that a real member's node reports to its training script."""
-    view, loaded = ctx.view, ctx.site.learner.state.loaded_model
-    me = view.member(ctx.store.me)
-    expected = 1 if view.merged_rounds else len(ctx.manifest.founders)  # Founders enroll when their nodes start.
+    view, loaded = swarm.view, swarm.models.loaded
+    me = view.member(swarm.address)
+    expected = 1 if view.merged_rounds else len(swarm.terms.founders)  # Founders enroll when their nodes start.
     return SwarmProgress(
         view.round,
         view.merged_rounds,
         view.max_rounds,
-        ctx.interval,
+        swarm.models.interval,
         model_round=None if loaded is None or loaded[0] == view.head else loaded[1],
         member=0 if me is None else me.index,
         members=max(1, expected, sum(member.status.enrolled for member in view.members)),
-        swarm=f"0x{ctx.manifest.contract.hex()}",
+        swarm=f"0x{swarm.terms.contract.hex()}",
     )

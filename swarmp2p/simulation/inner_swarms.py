@@ -9,9 +9,9 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule
 from swarmp2p.ml.merge.genesis import validated_initial_model_schema
 from swarmp2p.ml.merge.mean_kernels import MAX_AGGREGATION_WEIGHT, MAX_MERGE_INPUTS
+from swarmp2p.ml.merge.nesting import require_nestable_merge_rules
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_draft
 from swarmp2p.ml.merge.tensors import copy_tensors
-from swarmp2p.peer.nested.outer_swarm import require_nestable_merge_rules
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.simulation.data import MergedModelSequence, ModelMergeSettings, SimulatedModelUpdate
 from swarmp2p.simulation.members import SimulatedMember

@@ -14,6 +14,7 @@ from swarmp2p.ml.auto_method.momentum import effective_apply_rule
 from swarmp2p.ml.extra_state import add_state_tensors, find_state_tensors
 from swarmp2p.ml.merge.apply_rules import check_training_during_merge_allowed, parse_model_adoption_rule
 from swarmp2p.ml.merge.genesis import initial_model_file, validated_initial_model_schema
+from swarmp2p.ml.merge.nesting import reject_speculative_training_options
 from swarmp2p.ml.merge.registry import require_rule_suits_update_codec, rule_from_draft
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
@@ -24,7 +25,6 @@ from swarmp2p.ml.merge.tensors import (
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.learner import is_subprocess_learner
-from swarmp2p.peer.nested.outer_swarm import reject_speculative_training_options
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.simulation.data import Metrics, ModelMergeSettings, weighted_mean_metrics
 from swarmp2p.simulation.inner_swarms import InnerSwarms, NestedSwarmLayout, create_nested_swarm_layout
@@ -82,7 +82,7 @@ def create_swarm(
     evaluator: ModelEvaluator | None,
     stack: ExitStack,
     *,
-    is_nested: bool,
+    has_inner_swarms: bool,
 ) -> tuple[SimulatedSwarm, ArrayFramework]:
     """Set up a simulated swarm as the `swarmp2p found` command would set up a real one, and return it with the kind of
     arrays that its learners use.
@@ -117,7 +117,9 @@ def create_swarm(
     genesis = stack.enter_context(initial_model_file(rule, model))
     schema = validated_initial_model_schema(genesis, rule, manifest.max_abs)
     limits = manifest.settings.limit_updates is not False
-    apply_rule = effective_apply_rule(apply_rule, rule, schema, interval=manifest.sync_interval, is_nested=is_nested)
+    apply_rule = effective_apply_rule(
+        apply_rule, rule, schema, interval=manifest.sync_interval, allows_momentum=not has_inner_swarms
+    )
     terms = ModelMergeSettings(rule, apply_rule, manifest.max_abs, schema, limits)
     for member in members:
         member.swarm_schema, member.epsilon = schema, manifest.epsilon

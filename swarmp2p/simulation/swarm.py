@@ -181,9 +181,9 @@ def simulate(
         if gpus is not None or ray is not None:
             factory, evaluator, processes = move_learners_to_workers(factory, evaluator, processes, gpus, ray, stack)
 
-        is_nested = swarm_size is not None
+        has_inner_swarms = swarm_size is not None
         simulated = factory.members()
-        if not (is_nested or leave_one_out):  # Those have swarms of other sizes.
+        if not (has_inner_swarms or leave_one_out):  # Those have swarms of other sizes.
             with simulated[0].learner(is_needed_again=True) as learner:
                 manifest = settings.adopt_learner_defaults(manifest, learner)
         if manifest != factory.manifest:
@@ -191,7 +191,7 @@ def simulate(
             for number, member in enumerate(simulated):
                 member.change_plan(factory.plan_training(number))
         swarm, framework = create_swarm(
-            factory, simulated, manifest, initial_model, evaluator, stack, is_nested=is_nested
+            factory, simulated, manifest, initial_model, evaluator, stack, has_inner_swarms=has_inner_swarms
         )
         selector = BestModelSelector(manifest, settings.draft, names=[*rows])
         if selector.metric_name is None:
@@ -199,7 +199,7 @@ def simulate(
                 selector.choose_metric(list_metric_names(preview_evaluation(learner)))
         swarm = replace(swarm, manifest=replace(swarm.manifest, metric=selector.metric))
         swarm, inner = split_into_nested_swarms(swarm, folder, swarm_size, inner_rounds, inner_rule)
-        if not is_nested:
+        if not has_inner_swarms:
             settings.warn_if_founding_would_fail()
         if leave_one_out:
             require_members_can_be_held_out(swarm)

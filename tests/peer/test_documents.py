@@ -77,8 +77,10 @@ async def run_store(host, *kinds):
     store = DocumentStore(host, no_session)
     for kind in kinds:
         store.register(kind)
-    async with store.running():
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(store.run, nursery)
         yield store
+        nursery.cancel_scope.cancel()
 
 
 @asynccontextmanager

@@ -17,6 +17,7 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.learner import LearnerThread
+from swarmp2p.peer.state.hooks import ExtensionHooks
 from swarmp2p.peer.status.codec_advice import CODEC_ADVICE_FILE, CodecAdvisor
 from swarmp2p.peer.status.round_times import RoundTimer, RoundTimes
 from swarmp2p.peer.status.snapshot import status_to_json
@@ -197,7 +198,7 @@ async def advice_for(
             store=Fake(me=facts.me),
             view=Fake(member=lambda me: Fake(address=me, owner=me)),
             tls=Fake(server=Fake(has_remote_client=facts.is_remote)),
-            is_nested=False,
+            extensions=ExtensionHooks(),
             rule=rule_from_draft(rule),
             models=Fake(schema=lambda: run_inline(lambda: read_schema(home / "model.safetensors"))),
             run_in_thread=run_inline,

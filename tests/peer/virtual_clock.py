@@ -20,7 +20,6 @@ LOCAL_TIMERS = [
     "votes.proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL",
     "status.snapshot.STATUS_POLL_INTERVAL",
     "main_loop.OBSERVATION_INTERVAL",
-    "evaluation.statement_sync.EVALUATION_SYNC_IDLE_POLL_INTERVAL",
 ]
 """The timers with which a peer looks at its own files, clock and log. They play no part in a round."""
 MODULES_THAT_NEED_THREADS = ("swarmp2p.peer.round.merge", "swarmp2p.peer.hosting.ticket_server")

@@ -1,6 +1,5 @@
 """Signatures decide which training script is active, and switching scripts preserves local edits."""
 
-import json
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -10,10 +9,11 @@ import pytest
 from swarmp2p import ConfigError
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
+from swarmp2p.core.errors import ContentUnavailable, MessageRefused, SwarmError
 from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.member_background_tasks import MemberNodeServices, round_to_two_significant_digits
 from swarmp2p.project.program_versions import (
-    ScriptChangeSyncService,
+    ScriptChanges,
     TrainingScriptStore,
 )
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
@@ -117,19 +117,41 @@ def test_sample_counts_are_rounded_to_two_significant_digits() -> None:
     assert [*map(round_to_two_significant_digits, (1, 99, 314, 996, 123_456))] == [1, 99, 310, 1000, 120_000]
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("said", [b"", b"[1]", b"{}", b'[["x"]]', pytest.param(b"[" * 1_000_000, id="deep"), b"\xff"])
-async def test_malformed_sync_response_does_not_crash_the_node(
-    programs: TrainingScriptStore, said: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    passing = ScriptChangeSyncService(Mock(), programs)
-    monkeypatch.setattr(
-        "swarmp2p.project.program_versions.send_request_and_read_response", ask := AsyncMock(return_value=said)
-    )
-    await passing.sync_from(A.address, TALLY)
-    ask.return_value = json.dumps([change(SECOND, 1, A).to_json()]).encode()
-    await passing.sync_from(A.address, TALLY)
-    assert len(programs.read_state().changes) == 1
+def script_changes(programs: TrainingScriptStore, packed: bytes = b"") -> ScriptChanges:
+    """Return the type of documents at a member that gets `packed` when it asks for a script's files."""
+    swarm = Mock(terms=TALLY.manifest, config=TALLY.config, domain=TALLY.domain, view=TALLY.view, now=TALLY.now)
+    swarm.request = AsyncMock(return_value=packed)
+    return ScriptChanges(swarm, programs)
+
+
+@pytest.mark.parametrize("said", [b"", b"[1]", b"{}", b'[["x"]]', pytest.param(b"[" * 60_000, id="deep"), b"\xff"])
+async def test_a_malformed_change_is_refused(programs: TrainingScriptStore, said: bytes) -> None:
+    with pytest.raises(MessageRefused):
+        await script_changes(programs).add(said, A.address)
+    assert not programs.read_state().changes
+
+
+async def test_a_change_is_passed_on_only_with_its_files(tmp_path: Path) -> None:
+    programs = TrainingScriptStore(tmp_path / "empty")
+    data = change(SECOND, 1, A).to_json().encode()
+    with pytest.raises(ContentUnavailable):
+        await script_changes(programs).add(data, A.address)
+    with pytest.raises(SwarmError):
+        await script_changes(programs, THIRD.to_bytes()).add(data, A.address)
+    changes = script_changes(programs, SECOND.to_bytes())
+    await changes.refresh()
+    assert not changes.ids()
+    await changes.add(data, A.address)
+    assert [await changes.read(id_) for id_ in changes.ids()] == [data]
+    assert programs.get(SECOND.digest) == SECOND
+
+
+async def test_a_change_with_an_unknown_signer_is_asked_for_again(programs: TrainingScriptStore) -> None:
+    """The signer may have enrolled in a block that this peer has not seen."""
+    with pytest.raises(SwarmError, match="not a member") as raised:
+        await script_changes(programs).add(change(SECOND, 1, A, STRANGER).to_json().encode(), A.address)
+    assert not isinstance(raised.value, MessageRefused)
+    assert [len(each.signatures) for each in programs.read_state().changes.values()] == [1]
 
 
 @pytest.mark.enforces("Only an approved training script")

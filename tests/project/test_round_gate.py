@@ -22,15 +22,19 @@ def test_the_peer_options_of_a_study_run_install_the_gate(tmp_path):
     sites = [founder.hex() for founder in MANIFEST.founders]
     StudyRunSettings(str(tmp_path), {}, "", 1, round_log=str(tmp_path / "rounds.json"), sites=sites).save(tmp_path)
     node = node_in(tmp_path)
-    on_step = PeerOptions(**node.peer_options({})).on_step
+    (extension,) = PeerOptions(**node.peer_options({})).extensions
     view = Mock(merged_rounds=0, members=[Mock(address=founder) for founder in MANIFEST.founders])
-    node.attach(Mock(context=Mock(manifest=MANIFEST, view=view)), Mock())
-    on_step("train", 1, None)
+    swarm = Mock(terms=MANIFEST, view=view)
+    extension.start(swarm)
+    (check,) = swarm.check_steps.call_args.args
+    check("train")
 
     view.members.append(Mock(address=STRANGER.address))
     with pytest.raises(LearnerFailed, match="not one of the study's sites"):
-        on_step("train", 1, None)
+        check("train")
 
 
 def test_a_project_outside_a_study_has_no_gate(tmp_path):
-    assert "on_step" not in node_in(tmp_path).peer_options({})
+    swarm = Mock(home=tmp_path / "me", relay=None)
+    node_in(tmp_path).start(swarm)
+    swarm.check_steps.assert_not_called()

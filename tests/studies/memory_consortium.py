@@ -22,7 +22,9 @@ from swarmp2p.control.validator import program
 from swarmp2p.core.errors import PeerUnreachable, SwarmError
 from swarmp2p.dataplane.content.unixfs import hash_bytes
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
+from swarmp2p.peer.extension import Swarm
 from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.state.hooks import ExtensionHooks
 from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.programs.study_run import StudyRunSettings
 from swarmp2p.project.member_background_tasks import MemberNodeServices
@@ -55,7 +57,7 @@ def _load_record(path, manifest):
 class MemoryNode:
     """A run's node. It sends its updates to south through the service's real tunnel.
 
-    Its steps reach the real `RoundGate` through the hook that `MemberNodeServices.peer_options` gives to a real peer.
+    Its steps reach the real `RoundGate` through the extension that `MemberNodeServices.peer_options` gives to a real peer.
     """
 
     def __init__(self, folder, proxy, nursery):
@@ -69,8 +71,9 @@ class MemoryNode:
         self.show(0)
         runner = SimpleNamespace(folder=ProjectDir(folder), home=folder / "me")
         services = MemberNodeServices(runner, self.manifest, print, None)
-        self.on_step = services.peer_options({})["on_step"]
-        services.attach(SimpleNamespace(context=self), nursery)
+        self.extensions = ExtensionHooks()
+        for extension in services.peer_options({})["extensions"]:
+            extension.start(Swarm(self, nursery))
         nursery.start_soon(self._connect, proxy, remote)
 
     async def _connect(self, proxy, remote):
@@ -99,7 +102,8 @@ class MemoryNode:
         """Take the steps of a round, and then send `message` unless one of them was refused."""
         with suppress(SwarmError, *CONNECTION_ERRORS):
             for step in steps:
-                self.on_step(step, 0, None)
+                for check in self.extensions.checks:
+                    check(step)
             await self._stream.send_all(json.dumps(message).encode() + b"\n")
 
     def poll(self):

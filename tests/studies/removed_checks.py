@@ -71,7 +71,7 @@ REMOVED_CHECKS = {
         (RoundGate._record_update, " or model == self._log.model", ""),
     ],
     attacks.repeat_rounds_after_a_restore: [(gate.suspend_approvals_after_restore, "site.suspend_approval", "")],
-    attacks.admit_a_stranger: [(RoundGate.on_step, "ctx.view.members", "()")],
+    attacks.admit_a_stranger: [(RoundGate.on_step, "swarm.view.members", "()")],
     attacks.restart_without_end: [(scheduler._has_too_many_attempts, "MAX_SWARMS_PER_RUN", "1000")],
     attacks.invent_a_finished_attempt: [(DocumentStore._check_on_arrival, "isinstance(body, Deployment)", "False")],
     attacks.claim_completion_to_block_a_withdrawal: [

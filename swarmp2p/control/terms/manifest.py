@@ -213,6 +213,8 @@ class Manifest:
     """The key `wait_limit`. Terms before version 5 lack it, so read the property `wait_limit` instead."""
     best_model_rule: BestModelRule | None = None
     """How the members' scores choose the best model. It is None in a draft, and in terms before version 5."""
+    attachments: tuple[str, ...] | None = None
+    """Texts of the form `NAME=TEXT` that the founders sign for their application's extensions."""
 
     @property
     def version(self) -> int:

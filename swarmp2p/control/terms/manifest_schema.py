@@ -282,6 +282,22 @@ def _parse_reward_policy(value: Any) -> str:
         raise ValueError('must be "equal", "weight", or the address of a reward policy contract') from None
 
 
+def _parse_attachment(value: Any) -> str:
+    if not isinstance(value, str) or not re.fullmatch(r"[a-z0-9.-]{1,64}=.{0,1024}", value) or not value.isprintable():
+        raise ValueError('must be a lowercase name, "=" and one line of up to 1,024 characters, such as "units=mmol/L"')
+    return value
+
+
+def _parse_attachments(value: Any) -> tuple[str, ...]:
+    entries: tuple[str, ...] = make_list_value_format(ManifestValueFormat(_parse_attachment), 16, min_items=1).read(
+        value
+    )
+    if len({entry.partition("=")[0] for entry in entries}) != len(entries):
+        raise ValueError("contains a duplicate name")
+    return entries
+
+
+ATTACHMENTS_FORMAT = ManifestValueFormat(_parse_attachments, list)
 BOOL_FORMAT = ManifestValueFormat(_parse_bool)
 RPC_ENDPOINT_FORMAT = ManifestValueFormat(_parse_rpc_endpoint)
 """The format of a blockchain endpoint: a node's URL, or the multiaddr of a member or relay that forwards requests to
@@ -419,6 +435,9 @@ MANIFEST_SCHEMA: KeySpecsBySection = {
             signed=True, omit_default=True),
         "purpose_file": TomlKeySpec(make_text_value_format(4096), "purpose_file", None, _swarm_purpose_toml_comment,
             omit_default=True),
+        "attachments": TomlKeySpec(ATTACHMENTS_FORMAT, "attachments", None,
+            "Texts that the founders sign for their application's extensions.",
+            signed=True, omit_default=True, example='["units=mmol/L"]'),
     },
     "chain": {
         "rpc": TomlKeySpec(make_list_value_format(RPC_ENDPOINT_FORMAT, 16), "rpc", (), """\

@@ -62,6 +62,8 @@ def _describe_agreed_swarm_settings(manifest: Manifest, names: Mapping[Address, 
     yield from _indent_notes(describe_update_visibility(manifest), describe_privacy_budget(manifest))
     if manifest.program is not None:
         yield f"  program     {manifest.program} (CID of the training files that all members use)"
+    for attachment in manifest.attachments or ():
+        yield f"  attachment  {attachment}"
     if manifest.apply != "replace/1":
         yield f"  apply       members load each aggregated model with the method {manifest.apply}"
     yield f"  founders    {', '.join((names or {}).get(founder, '0x' + founder.hex()) for founder in manifest.founders)}"

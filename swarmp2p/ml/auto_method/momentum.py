@@ -125,12 +125,12 @@ class AdaptiveMomentumRule(MergedModelAdoptionRule):
 
 
 def effective_apply_rule(
-    agreed: MergedModelAdoptionRule, rule: Rule, model: ModelFileSchema, *, interval: int, is_nested: bool
+    agreed: MergedModelAdoptionRule, rule: Rule, model: ModelFileSchema, *, interval: int, allows_momentum: bool
 ) -> MergedModelAdoptionRule:
     """Return the apply rule that members follow. `auto` leaves momentum to terms that have a server optimizer or an
-    apply rule of their own, and has none in nested swarms, whose members must resume from the merged model.
+    apply rule of their own, and has none without `allows_momentum`, for members that must resume from the merged model.
     """
-    has_own_momentum = uses_auto(model) and is_plain_averaging(agreed, rule) and not is_nested
+    has_own_momentum = uses_auto(model) and is_plain_averaging(agreed, rule) and allows_momentum
     return AdaptiveMomentumRule(interval) if has_own_momentum else agreed
 
 

@@ -9,6 +9,7 @@ from swarmp2p.core.pacing import working_members
 from swarmp2p.core.types import Digest, Phase
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
+from swarmp2p.peer.extension import Swarm
 
 if TYPE_CHECKING:
     from swarmp2p.peer.evaluation.evaluator import Evaluator
@@ -29,7 +30,7 @@ class EvaluationService:
 
     def __init__(self, context: Context) -> None:
         self._ctx = context
-        self.statement_sync = EvaluationResultsExchange(context)
+        self.statement_sync = EvaluationResultsExchange(Swarm(context), discloses=bool(context.site.disclosure.level))
         self._evaluator: Evaluator | None = None
         self._evaluator_needed = trio.Event()
         self._waiting_since = trio.current_time()
@@ -49,22 +50,16 @@ class EvaluationService:
         return self._evaluator
 
     async def run(self) -> None:
-        """Exchange signed evaluation results and prediction requests with other members, and evaluate models once that
-        is needed, until cancelled.
-        """
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.statement_sync.run)
-            await self._evaluator_needed.wait()
-            await self._ensure_evaluator().run()
+        """Evaluate models once that is needed, until cancelled."""
+        await self._evaluator_needed.wait()
+        await self._ensure_evaluator().run()
 
     def on_head_applied(self, round_: int, merged: Digest) -> None:
         """Take note of the latest merged model (the head) for evaluation, after this member has loaded and validated it."""
         ctx, self._waiting_since = self._ctx, trio.current_time()
         # The cases are kept even if nothing is disclosed, because the member may be asked for them.
-        if self._evaluator is not None or (ctx.site.learner.cases is not None and not ctx.is_nested):
+        if self._evaluator is not None or (ctx.site.learner.cases is not None and not ctx.extensions.owns_weights):
             self._ensure_evaluator().on_head_applied(round_, merged)
-        if self.statement_sync.probes_members:
-            self.statement_sync.wake()
 
     def _may_keep_waiting(self) -> bool:
         ctx, now = self._ctx, trio.current_time()
@@ -85,7 +80,8 @@ class EvaluationService:
         have been silent for a long time. The user's model (the learner) is not called afterward.
         """
         self._waiting_since = trio.current_time()
-        self.statement_sync.retry_failed_offers()  # A member that was starting or restarting may be ready by now.
+        await self.statement_sync.refresh()
+        self._ctx.documents.retry_now(self.statement_sync)  # A member that was starting may be ready by now.
         while self.is_busy():
             await trio.sleep(EVALUATION_SYNC_POLL_INTERVAL)
         self._finished_round = self._ctx.view.round
@@ -105,5 +101,7 @@ class EvaluationService:
             for statement in statements
         )
         return (
-            others_evaluating or not self.statement_sync.is_synced() or not self.statement_sync.has_all_tables()
+            others_evaluating
+            or not ctx.documents.is_synced(self.statement_sync)
+            or not self.statement_sync.has_all_tables()
         ) and self._may_keep_waiting()

@@ -28,7 +28,7 @@ from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.ml.merge.tensors import require_weights_match_schema
-from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.chain.chain_watcher import ChainWatcher, retry_until_chain_reachable
 from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
@@ -128,6 +128,10 @@ class HostedMember:
     validator: "MemberValidator | None" = None
     tickets: "MemberTicketServer | None" = None
     membership: Membership | None = None
+
+    async def follow_chain(self) -> None:
+        """Keep the view and the connections current until cancelled, for an errand that runs no rounds."""
+        await ChainWatcher(self.context).run()
 
     async def require_chain_survives_leaving(self) -> None:
         """Raise `ConfigError` if the other members would lose their chain with this one."""

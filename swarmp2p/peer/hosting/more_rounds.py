@@ -122,7 +122,7 @@ class MoreRounds:
         ctx = self._ctx
         followers = {ctx.site.key.address, *ctx.site.roster.current.names}
         can_all_follow = all(member.address in followers for member in ctx.view.members if member.status.enrolled)
-        can_deploy = isinstance(ctx.contract, SwarmContract) and not ctx.is_nested
+        can_deploy = isinstance(ctx.contract, SwarmContract) and not ctx.extensions.owns_weights
         return can_deploy and can_all_follow and ctx.manifest.rewards is None
 
     async def _found_next_part(self, history: "History", kind: ModelKind, limit: int) -> None:

@@ -17,6 +17,7 @@ from swarmp2p.core.types import Address
 _TERMS = (
     "name",
     "purpose",
+    "attachments",
     "public",
     "members",
     "colluders",

@@ -6,7 +6,8 @@ The member trains from the outer swarm's models, waits for the next one, and vot
 import contextlib
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import TypeAlias
 
@@ -17,7 +18,6 @@ from swarmp2p.common.durations import format_duration
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core import actions as act
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ContentUnavailable, MessageRefused, NotAMember, QuotaExceeded, SwarmError
 from swarmp2p.core.messages import Hint
@@ -25,10 +25,7 @@ from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
-from swarmp2p.peer.context import Context
-from swarmp2p.peer.learner import Learner, parse_metrics
-from swarmp2p.peer.method_choice import take_swarm_method
-from swarmp2p.peer.metric_choice import require_named_result
+from swarmp2p.peer.extension import Swarm, Work
 from swarmp2p.peer.nested.delegate_contract import OuterMembershipContractClient, OuterMembershipContractState
 from swarmp2p.peer.nested.outer_swarm import schema_mismatch_error
 from swarmp2p.peer.nested.speaker_state import (
@@ -38,10 +35,7 @@ from swarmp2p.peer.nested.speaker_state import (
     owes_update_to_outer_swarm,
 )
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
-from swarmp2p.peer.round.line import ModelLine
-from swarmp2p.peer.state.model_files import ScratchFiles, load_into_learner, require_matching_learner
 from swarmp2p.peer.status.status_text import LogReminderSchedule
-from swarmp2p.peer.training.scoring import may_have_changed_weights
 from swarmp2p.peer.votes.completion import EXIT_GRACE_PERIOD
 
 OUTER_MEMBERSHIP_STATE_TOPIC, FINAL_MODEL_TOPIC = "seat", "last"
@@ -62,7 +56,6 @@ MIN_CONTRACT_STATE_READ_INTERVAL = 0.05
 MODEL_FETCH_RETRY_DELAY = 0.25
 """Seconds before an unavailable model is requested again. The delay doubles up to the heartbeat interval."""
 
-ActionRunner: TypeAlias = Callable[[], Awaitable[None]]
 OuterModelAppliedCallback: TypeAlias = Callable[[OuterSwarmModelInfo, Mapping[str, float]], None]
 """A callback that receives each outer model that this member has applied, and its metrics for that model."""
 
@@ -73,10 +66,10 @@ class NestedSwarmCoordinator:
     """The coordinator that runs alongside a peer of an inner swarm, and keeps it in step with the outer swarm in which
     that whole swarm is one member.
 
-    All actions of the inner peer pass through `wrap_action`.
+    The inner peer's work passes through `guard_work`.
 
     Args:
-        context: The inner peer's shared state.
+        swarm: The inner swarm.
         delegate: The client for the delegate, the contract that holds the inner swarm's membership in the outer swarm.
         seat: The delegate's current state.
         outer: The outer swarm's manifest.
@@ -88,7 +81,7 @@ class NestedSwarmCoordinator:
 
     def __init__(
         self,
-        context: Context,
+        swarm: Swarm,
         delegate: OuterMembershipContractClient,
         seat: OuterMembershipContractState,
         outer: Manifest,
@@ -96,7 +89,7 @@ class NestedSwarmCoordinator:
         invitation: Invitation,
         speaker_timeout: float,
     ) -> None:
-        self.ctx, self.delegate, self.seat = context, delegate, seat
+        self.swarm, self.delegate, self.seat = swarm, delegate, seat
         self.outer, self.contract, self.invitation, self.speaker_timeout = outer, contract, invitation, speaker_timeout
         self.rule = rule_from_id(outer.rule)
         self.final_state: View | None = None
@@ -122,14 +115,17 @@ class NestedSwarmCoordinator:
         self._failed_speakers = 0
         """The number of speakers that have been replaced since the last outer model arrived."""
         self._delivery: MessageDelivery | None = None
-        self._line: ModelLine | None = None
+        self._end_line: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._load_lock, self._read_lock = trio.Lock(), trio.Lock()
         self._changed, self._refresh_requested = trio.Event(), trio.Event()
         self._update_pins()
 
-    async def run(self, delivery: MessageDelivery, line: ModelLine, on_applied: OuterModelAppliedCallback) -> None:
+    async def run(
+        self, delivery: MessageDelivery, end_line: Callable[[], Awaitable[None]], on_applied: OuterModelAppliedCallback
+    ) -> None:
         """Follow the outer swarm, in which this member's swarm is one member, until cancelled, and call `on_applied`
-        for each of its merged models that this member loads.
+        for each of its merged models that this member loads. `end_line` makes the peer forget what it has derived from
+        earlier models, after a rollback.
 
         Raises:
             NotAMember: If the inner swarm is no longer a member of the outer one.
@@ -137,9 +133,9 @@ class NestedSwarmCoordinator:
             ConfigError: If the two swarms' models have different schemas.
         """
         self._delivery = delivery
-        self._line = line
+        self._end_line = end_line
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.forward_changes, self.ctx)
+            nursery.start_soon(self.forward_changes, self.swarm)
             nursery.start_soon(delivery.subscribe, OUTER_MEMBERSHIP_STATE_TOPIC, self._is_valid, self._on_seat_message)
             nursery.start_soon(delivery.subscribe, FINAL_MODEL_TOPIC, self._is_valid, self._on_final_model_message)
             nursery.start_soon(self._watch_seat)
@@ -159,7 +155,7 @@ class NestedSwarmCoordinator:
     @property
     def is_speaker(self) -> bool:
         """Whether this member currently represents the inner swarm in the outer one."""
-        return self.seat.speaker == self.ctx.store.me
+        return self.seat.speaker == self.swarm.address
 
     @property
     def heartbeat_interval(self) -> float:
@@ -182,13 +178,13 @@ class NestedSwarmCoordinator:
         return (
             self._unavailable_model == self.seat.model
             and self._is_first_inner_round()
-            and not self.ctx.content.has(self.seat.model)
+            and not self.swarm.models.has(self.seat.model)
         )
 
     def members_without_final_model(self) -> set[Address]:
         """Return the other members that may want the final model and have not announced that they have it."""
-        view, me, head = self.ctx.view, self.ctx.store.me, self.final_state and self.final_state.head
-        candidates = {m.address for m in view.members if view.voters >> m.index & 1} | self.ctx.reachable_members()
+        view, me, head = self.swarm.view, self.swarm.address, self.final_state and self.final_state.head
+        candidates = {m.address for m in view.members if view.voters >> m.index & 1} | self.swarm.online()
         return {address for address in candidates - {me} if self._final_model_holders.get(address) != head}
 
     def others_have_final_model(self) -> bool:
@@ -198,7 +194,7 @@ class NestedSwarmCoordinator:
             for address, model in self._final_model_holders.items()
             if self.final_state is not None and model == self.final_state.head
         ]
-        return len(holders) >= self.ctx.config.q or not self.members_without_final_model()
+        return len(holders) >= self.swarm.config.q or not self.members_without_final_model()
 
     def notify_change(self) -> None:
         """Wake the tasks in `wait_until`, so that they check their conditions again."""
@@ -209,10 +205,10 @@ class NestedSwarmCoordinator:
         """Return the event that the next call of `notify_change` will set."""
         return self._changed
 
-    async def forward_changes(self, context: Context) -> None:
-        """Wake the tasks in `wait_until` whenever the peer of `context` changes, until cancelled."""
+    async def forward_changes(self, swarm: Swarm) -> None:
+        """Wake the tasks in `wait_until` whenever the peer of `swarm` changes, until cancelled."""
         while True:
-            await context.wait_for_change()
+            await swarm.wait_for_change()
             self.notify_change()
 
     async def wait_until(self, condition: Callable[[], object]) -> None:
@@ -229,7 +225,7 @@ class NestedSwarmCoordinator:
 
     def _update_pins(self) -> None:
         final_models = () if self.final_state is None else (self.final_state.head, self.final_state.best)
-        self.ctx.files.pinned_digests = self._pinned_as_speaker | {self.seat.model, self.seat.best, *final_models}
+        self.swarm.models.pin({*self._pinned_as_speaker, self.seat.model, self.seat.best, *final_models})
 
     # The delegate's state
 
@@ -246,7 +242,7 @@ class NestedSwarmCoordinator:
             if (seat.term, seat.speaker) != (self.seat.term, self.seat.speaker):
                 self._last_heartbeat_at, self._failed_speakers = trio.current_time(), self._failed_speakers + 1
                 _log.info("Member 0x%s now represents this swarm in the outer swarm", seat.speaker.hex())
-                self.ctx.emit("speaker", self.ctx.view.round, address=f"0x{seat.speaker.hex()}", term=seat.term)
+                self.swarm.emit("speaker", address=f"0x{seat.speaker.hex()}", term=seat.term)
             if seat.model != self.seat.model:
                 self._failed_speakers = 0
             self.seat, self.final_state = seat, final_state
@@ -273,7 +269,7 @@ class NestedSwarmCoordinator:
 
     def _is_valid(self, author: Address, data: bytes) -> bool:
         try:
-            return not decode_change_notification(data).leaves and self.ctx.view.member(author) is not None
+            return not decode_change_notification(data).leaves and self.swarm.view.member(author) is not None
         except MessageRefused:
             return False
 
@@ -321,7 +317,7 @@ class NestedSwarmCoordinator:
                 f"This swarm, represented by the contract {delegate}, was expelled from the outer swarm {self.outer.name!r}.",
                 "Ask the outer swarm's members to reverse the expulsion with `swarmp2p vote acquit`.",
             )
-        is_member = seat.status.enrolled and seat.expires >= self.ctx.clock()
+        is_member = seat.status.enrolled and seat.expires >= self.swarm.now
         if not is_member and seat.enrolments > self.invitation.invite.term:
             raise NotAMember(
                 f"This swarm is no longer a member of the outer swarm {self.outer.name!r}.",
@@ -343,7 +339,7 @@ class NestedSwarmCoordinator:
             duty = self._outstanding_duty()
             if (seat.term, seat.model, duty) != last_duty:
                 last_duty, since = (seat.term, seat.model, duty), now
-            is_waiting = not may_inner_members_train(self.ctx.view, seat) and not self._has_final_model()
+            is_waiting = not may_inner_members_train(self.swarm.view, seat) and not self._has_final_model()
             if elapsed := schedule.check((seat.round, seat.model) if is_waiting else None, now):
                 _log.warning(
                     "Still waiting for round %d of the outer swarm %r after %s. Member 0x%s represents this "
@@ -370,12 +366,12 @@ class NestedSwarmCoordinator:
         outer model or submit this swarm's model, or return "" if nothing is outstanding.
         """
         model = self.model
-        if model is not None and not self.ctx.content.has(model.digest):
+        if model is not None and not self.swarm.models.has(model.digest):
             return "has not delivered the outer swarm's model"
-        return "has not submitted this swarm's model" if owes_update_to_outer_swarm(self.ctx.view, self.seat) else ""
+        return "has not submitted this swarm's model" if owes_update_to_outer_swarm(self.swarm.view, self.seat) else ""
 
     async def _vote_to_replace_speaker(self, seat: OuterMembershipContractState, reason: str) -> None:
-        me = self.ctx.view.member(self.ctx.store.me)
+        me = self.swarm.view.member(self.swarm.address)
         if me is None or me.is_observer or self._last_voted_term >= seat.term or self._has_final_model():
             return
         _log.warning(
@@ -395,40 +391,38 @@ class NestedSwarmCoordinator:
 
     # The learner
 
-    async def wrap_action(self, action: act.Action, execute: ActionRunner) -> None:
-        """Run one of the peer's actions in its own (inner) swarm, delaying training and submission until the next model
-        of the higher-level (outer) swarm is loaded.
-        """
-        ctx = self.ctx
-        if isinstance(action, act.Apply):
+    @asynccontextmanager
+    async def guard_work(self, work: Work) -> AsyncIterator[None]:
+        """Delay the inner peer's training and submission until the next model of the outer swarm is loaded."""
+        if work.kind == "apply":
             await self.wait_until(lambda: self.final_state is None)  # The final outer model stays in the learner.
             async with self._load_lock:
                 self._untrained_model = None
-                await execute()
+                yield
             return
-        if isinstance(action, act.Train | act.SendUpdate):
+        if work.kind in ("train", "submit"):
             await self.wait_until(
                 lambda: (
-                    may_inner_members_train(ctx.view, self.seat)
+                    may_inner_members_train(self.swarm.view, self.seat)
                     and (self.has_applied_newest() or not self._is_first_inner_round())
                 )
             )
-        if isinstance(action, act.Train):
+        if work.kind == "train":
             async with self._load_lock:
                 model, untrained, self._untrained_model = self.seat.model, self._untrained_model, None
                 if (
                     self._is_first_inner_round()
                     and untrained != model
-                    and not await ctx.site.learner.batches_trained_from(action.base)
+                    and not await self.swarm.models.has_trained_from(work.model)
                 ):
                     await self._load(model, validate=False)
-        await execute()
+        yield
 
     def _is_first_inner_round(self) -> bool:
         """Return whether this member's own (inner) swarm has not merged a round since the latest model of the
         higher-level (outer) swarm arrived.
         """
-        return self.ctx.view.merged_rounds == self.seat.begun_at
+        return self.swarm.view.merged_rounds == self.seat.begun_at
 
     async def _follow_outer_models(self, on_applied: OuterModelAppliedCallback) -> None:
         while True:
@@ -452,7 +446,7 @@ class NestedSwarmCoordinator:
         """Fetch a model of the higher-level (outer) swarm. Then load and validate it, unless this member's own swarm
         has already merged a round that was trained from it.
         """
-        ctx, metrics, delay, started_at = self.ctx, {}, MODEL_FETCH_RETRY_DELAY, trio.current_time()
+        swarm, metrics, delay, started_at = self.swarm, {}, MODEL_FETCH_RETRY_DELAY, trio.current_time()
         while True:
             try:
                 await self.fetch(model.digest)
@@ -467,17 +461,13 @@ class NestedSwarmCoordinator:
             delay *= 2
         if not model.is_final:  # Wait until the inner head is loaded, because the outer model must replace it.
             await self.wait_until(
-                lambda: (
-                    ctx.view.merged_rounds >= self.seat.begun_at
-                    and ctx.store.applied == ctx.store.loaded == ctx.view.head
-                )
+                lambda: swarm.view.merged_rounds >= self.seat.begun_at and swarm.models.has_loaded_head
             )
         async with self._load_lock:
             in_time = model.is_final or self._is_first_inner_round()
-            if in_time and ctx.site.trains:
+            if in_time and swarm.models.trains:
                 if model.round < self._loaded_outer_round:
-                    assert self._line is not None  # Models are loaded only while `run` does.
-                    await self._line.end()
+                    await self._end_line()
                 self._loaded_outer_round = model.round
                 metrics = await self._load(model.digest, validate=model.round > 0)
                 self._untrained_model = model.digest
@@ -499,7 +489,7 @@ class NestedSwarmCoordinator:
         Raises:
             ContentUnavailable: If no inner member has the model.
         """
-        await self.ctx.stored_models.fetch(model, size=self.outer.size, prefer=self.model_sources)
+        await self.swarm.models.fetch(model, size=self.outer.size, prefer=self.model_sources)
 
     @property
     def model_sources(self) -> list[Address]:
@@ -507,28 +497,11 @@ class NestedSwarmCoordinator:
         return [] if self.is_speaker else [self.seat.speaker]
 
     async def _load(self, model: Digest, *, validate: bool) -> dict[str, float]:
-        ctx, learner_thread, path = self.ctx, self.ctx.site.learner, self.ctx.content.path(model)
+        path = self.swarm.models.path(model)
         schema = await trio.to_thread.run_sync(lambda: self.rule.weights_schema(read_schema(path)))
-        if schema.digest != ctx.config.schema:
-            raise schema_mismatch_error(ctx.manifest, self.outer)
-        await take_swarm_method(learner_thread, schema)
-        with ScratchFiles(ctx.content.scratch) as scratch:
-
-            def load(learner: Learner) -> dict[str, float]:
-                learner_thread.state.on_load_started()
-                learner_thread.state.on_batches_consumed()
-                require_matching_learner(learner_thread, schema)
-                try:
-                    load_into_learner(learner_thread, learner, path, schema, scratch)
-                    returned = learner.evaluate() if validate else None
-                    if may_have_changed_weights(learner, returned):
-                        load_into_learner(learner_thread, learner, path, schema, scratch)
-                    require_named_result(returned, ctx.manifest.metric)
-                    return parse_metrics(returned, ctx.manifest.metric.name, learner_thread.warn)
-                finally:
-                    scratch.remove_if_closed()
-
-            return await learner_thread.call(load)
+        if schema.digest != self.swarm.config.schema:
+            raise schema_mismatch_error(self.swarm.terms, self.outer)
+        return await self.swarm.models.load(path, schema, validate=validate)
 
     # Shutdown
 
@@ -548,7 +521,7 @@ class NestedSwarmCoordinator:
             announce = partial(
                 delivery.send, FINAL_MODEL_TOPIC, encode_change_notification(Hint(0, self.final_state.head))
             )
-            with trio.move_on_after(self.ctx.settings.linger):
+            with trio.move_on_after(self.swarm.settings.linger):
                 while self.final_state is not None and self.members_without_final_model():
                     announce()
                     with trio.move_on_after(self.heartbeat_interval):

@@ -15,28 +15,27 @@ from swarmp2p.control.chain.enrollment import verify_deployed_swarm_contracts
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
-from swarmp2p.core.actions import Action
 from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
 from swarmp2p.core.model_judgment import is_best_judged
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.content.unixfs import cid
+from swarmp2p.ml.merge.nesting import reject_speculative_training_options
 from swarmp2p.peer.blocking import BlockingSwarmPeer
 from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
-from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.extension import Swarm
 from swarmp2p.peer.files.saved_models import ModelKind
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
 from swarmp2p.peer.nested.delegate_contract import OuterMembershipContractClient
 from swarmp2p.peer.nested.inner_member import NestedSwarmCoordinator
 from swarmp2p.peer.nested.outer_representative import OuterSwarmRepresentative, verified_invitation_signatures
-from swarmp2p.peer.nested.outer_swarm import Outer, reject_speculative_training_options, require_nestable_swarms
+from swarmp2p.peer.nested.outer_swarm import Outer, require_nestable_swarms
 from swarmp2p.peer.nested.speaker_state import OuterSwarmModelInfo
 from swarmp2p.peer.options import LearnerAndOpenKeywords, PeerOptions
 from swarmp2p.peer.record.final_model import fetch_final_model
 from swarmp2p.peer.record.merged_models import MergedModels, ModelVersion
 from swarmp2p.peer.runtime.asyncio_bridge import bridge_for_running_loop, runs_in_peer_thread
 from swarmp2p.peer.runtime.round_stream import CompletedRoundIterator, CompletedRoundStream
-from swarmp2p.peer.state.hooks import ActionHandler, PeerHooks
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
 
@@ -60,8 +59,10 @@ class NestedPeer(SwarmPeer):
 
     _inner_member: NestedSwarmCoordinator
 
-    def __init__(self, context: Context) -> None:
-        super().__init__(context)
+    def _follow(self, inner_member: NestedSwarmCoordinator) -> None:
+        """Report the outer swarm's rounds and models in place of the inner swarm's."""
+        self._inner_member = inner_member
+        self._participation.models = _OuterModels(self, inner_member)
         self._outer_rounds = CompletedRoundStream()
         self._last_outer_round = 0
         self._outer_applied_at, self._trained_before_outer = trio.current_time(), 0.0
@@ -123,21 +124,21 @@ class NestedPeer(SwarmPeer):
         reject_speculative_training_options(setup.options.settings or inner.settings)
         invitation = _load_outer_invitation(outer_manifest, expand_user(outer.invitation))
 
-        async def wrap_action(action: Action, handler: ActionHandler) -> None:
-            await inner_member.wrap_action(action, handler)
-
-        async with open_member(replace(setup, hooks=PeerHooks(wrap_action=wrap_action))) as member:
-            context = member.context
+        extension = _InnerSwarmAccess()
+        options = replace(setup.options, extensions=[*setup.options.extensions, extension])
+        async with open_member(replace(setup, options=options)) as member:
             inner_member = await retry_until_chain_reachable(
-                lambda: _create_nested_swarm_coordinator(context, outer_manifest, invitation, outer.patience)
+                lambda: _create_nested_swarm_coordinator(extension.swarm, outer_manifest, invitation, outer.patience)
             )
+            extension.swarm.guard_work(inner_member.guard_work)
             async with cls._run_member(member) as running, trio.open_nursery() as nursery:
                 peer = cast("NestedPeer", running)
-                peer._inner_member = inner_member
-                peer._participation.models = _OuterModels(inner_member)
+                peer._follow(inner_member)
                 nursery.start_soon(peer._models.keep_saving)
                 main_loop = peer._participation.main_loop
-                nursery.start_soon(inner_member.run, main_loop.delivery, main_loop.line, peer._on_outer_model_applied)
+                nursery.start_soon(
+                    inner_member.run, main_loop.delivery, main_loop.line.end, peer._on_outer_model_applied
+                )
                 nursery.start_soon(OuterSwarmRepresentative(inner_member, outer).run)
                 nursery.start_soon(peer._end_rounds)
                 try:
@@ -239,11 +240,21 @@ class NestedPeer(SwarmPeer):
         return Result(reason, self.head, self.best, rounds, is_best_judged=is_judged, total_rounds=rounds)
 
 
+class _InnerSwarmAccess:
+    """The extension of an inner member's peer. Its coordinator follows once the chain has confirmed the delegate."""
+
+    swarm: Swarm
+
+    def start(self, swarm: Swarm) -> None:
+        self.swarm = swarm
+        swarm.models.take_over()
+
+
 class _OuterModels(MergedModels):
     """The models of the outer swarm, as the members of the inner swarm receive them."""
 
-    def __init__(self, member: NestedSwarmCoordinator) -> None:
-        super().__init__(member.ctx, lambda: member.finished)
+    def __init__(self, peer: NestedPeer, member: NestedSwarmCoordinator) -> None:
+        super().__init__(peer._ctx, lambda: member.finished)
         self._member = member
         self._manifest = member.outer
         self._rule = member.rule
@@ -281,17 +292,17 @@ def _load_outer_invitation(outer: Manifest, path: Path) -> Invitation:
 
 
 async def _create_nested_swarm_coordinator(
-    context: Context, outer: Manifest, invitation: Invitation, speaker_timeout: float
+    swarm: Swarm, outer: Manifest, invitation: Invitation, speaker_timeout: float
 ) -> NestedSwarmCoordinator:
     """Verify the outer swarm's contract and the contract through which the inner swarm is a member of it, using the
     inner peer's RPC nodes and key. Return the coordinator that keeps the peer in step with the outer swarm.
     """
-    inner_contract = cast(SwarmContract, context.contract)
-    contract = SwarmContract(inner_contract.rpc, outer.contract, context.site.key)
+    inner_contract = cast(SwarmContract, swarm.contract)
+    contract = SwarmContract(inner_contract.rpc, outer.contract, swarm.key)
     await verify_deployed_swarm_contracts(inner_contract.rpc, outer, contract)
     delegate = OuterMembershipContractClient(inner_contract.rpc, invitation.invite.invitee, inner_contract.sender)
-    seat = await delegate.check(context.manifest, outer)
-    inner_member = NestedSwarmCoordinator(context, delegate, seat, outer, contract, invitation, speaker_timeout)
+    seat = await delegate.check(swarm.terms, outer)
+    inner_member = NestedSwarmCoordinator(swarm, delegate, seat, outer, contract, invitation, speaker_timeout)
     await inner_member.refresh()
     inner_member.require_member()
     if not inner_member.seat.enrolments:

@@ -5,9 +5,10 @@ It uses a separate key for each period in which it is the speaker.
 
 import contextlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,19 +22,16 @@ from swarmp2p.control.chain.fees import FeeOracle
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.founder_agreement import Consent
 from swarmp2p.control.terms.invitation import verify_invitation
-from swarmp2p.core import actions as act
-from swarmp2p.core.actions import Action
 from swarmp2p.core.errors import ContentUnavailable, SwarmError, TransactionFailed
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.ml.merge.genesis import initial_model_file
 from swarmp2p.ml.merge.tensors import copy_tensors
-from swarmp2p.peer.context import Context
+from swarmp2p.peer.extension import Swarm, Work
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
-from swarmp2p.peer.nested.inner_member import ActionRunner, NestedSwarmCoordinator
+from swarmp2p.peer.nested.inner_member import NestedSwarmCoordinator
 from swarmp2p.peer.nested.outer_swarm import Outer
 from swarmp2p.peer.nested.speaker_state import awaits_outer_model, total_aggregation_weight
 from swarmp2p.peer.options import PeerOptions
-from swarmp2p.peer.state.hooks import ActionHandler, PeerHooks
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
 OUTER_PEER_DATA_SUBDIR = "outer"
@@ -73,7 +71,6 @@ class InnerSwarmAsLearnerAdapter:
 
     shares_statistics = True
     """Its weights are a mean of updates that the inner members have already trained and checked."""
-    represents_swarm = True
 
     def __init__(self, inner_member: NestedSwarmCoordinator) -> None:
         self._inner_member = inner_member
@@ -90,7 +87,7 @@ class InnerSwarmAsLearnerAdapter:
         """Return the validation metric on the data of the member that represents this (inner) swarm in the higher-level
         (outer) swarm, or None if the inner swarm hides metrics and the outer does not.
         """
-        inner, outer = self._inner_member.ctx.manifest, self._inner_member.outer
+        inner, outer = self._inner_member.swarm.terms, self._inner_member.outer
         return None if inner.only_votes and not outer.only_votes else self._inner_member.metrics.get(outer.metric.name)
 
     def get_weights(self) -> Path:
@@ -104,9 +101,13 @@ class InnerSwarmAsLearnerAdapter:
 
     def privacy_spent(self) -> Mapping[str, Any] | None:
         """Return how much differential privacy budget the member that represents this swarm has spent on its own data,
-        or None if it has no budget.
+        or None if it has no budget. If it has spent none, return the limit that the inner members each enforce.
         """
-        return self._inner_member.ctx.site.learner.privacy_spent()
+        inner = self._inner_member.swarm
+        report = inner.models.privacy_spent()
+        if inner.terms.epsilon is None or (report and report.get("epsilon")):
+            return report
+        return {**(report or {}), "epsilon": inner.terms.epsilon}
 
 
 class OuterSwarmRepresentative:
@@ -114,10 +115,13 @@ class OuterSwarmRepresentative:
     speaker), the task runs a second peer in the higher-level (outer) swarm.
     """
 
+    _outer: Swarm
+    """The outer swarm, while this member has a peer in it."""
+
     def __init__(self, inner_member: NestedSwarmCoordinator, outer: Outer) -> None:
         self._inner_member, self._outer_settings = inner_member, outer
-        self._inner_ctx, self._rpc = inner_member.ctx, inner_member.delegate.rpc
-        self._home = inner_member.ctx.site.home.path / OUTER_PEER_DATA_SUBDIR
+        self._inner, self._rpc = inner_member.swarm, inner_member.delegate.rpc
+        self._home = inner_member.swarm.home / OUTER_PEER_DATA_SUBDIR
         self._learner = InnerSwarmAsLearnerAdapter(inner_member)
 
     async def run(self) -> None:
@@ -161,7 +165,7 @@ class OuterSwarmRepresentative:
         inner_member.is_serving = True
         await self._enroll_delegate()
         key = await self._get_outer_key()
-        await fund_representative_account(self._rpc, self._inner_ctx.site.key, key.address)
+        await fund_representative_account(self._rpc, self._inner.key, key.address)
         if inner_member.seat.key != key.address:
             outer, domain = inner_member.outer, await inner_member.contract.domain()
             consent = Consent.by(key, inner_member.delegate.address, outer.chain_id, outer.contract, domain)
@@ -170,28 +174,29 @@ class OuterSwarmRepresentative:
         options = PeerOptions(
             learner=self._learner, weight=lambda: self._learner.weight, home=self._home, listen=settings.listen,
             announce=settings.announce, sync_interval=1, on_step=settings.on_step,
-            settings=replace(inner_member.outer.settings, speculative=False, overlap=False),
+            settings=replace(inner_member.outer.settings, speculative=False, overlap=False), extensions=[self],
         )  # fmt: skip
         _mark_logs_as_outer_swarm()
+        async with (
+            open_member(MemberSetup.of(options, settings.manifest)) as member,
+            SwarmPeer._run_member(member) as peer,
+        ):
+            while True:
+                async for _ in peer.rounds():
+                    pass
+                inner_member.is_serving = False
+                inner_member.notify_change()
+                await inner_member.wait_until(lambda: self._outer.view.phase is not Phase.STOPPED)
+                inner_member.is_serving = True
+                await inner_member.wait_until(lambda: self._outer.view.phase is Phase.STOPPED)
 
-        async def wrap_action(action: Action, handler: ActionHandler) -> None:
-            await self._wrap_action(context, action, handler)
-
-        setup = replace(MemberSetup.of(options, settings.manifest), hooks=PeerHooks(wrap_action=wrap_action))
-        async with open_member(setup) as member:
-            context = member.context
-            context.site.learner.weights_form = Path()
-            async with SwarmPeer.running(context) as peer, trio.open_nursery() as nursery:
-                nursery.start_soon(inner_member.forward_changes, context)
-                nursery.start_soon(self._announce_outer_stop, context)
-                while True:
-                    async for _ in peer.rounds():
-                        pass
-                    inner_member.is_serving = False
-                    inner_member.notify_change()
-                    await inner_member.wait_until(lambda: context.view.phase is not Phase.STOPPED)
-                    inner_member.is_serving = True
-                    await inner_member.wait_until(lambda: context.view.phase is Phase.STOPPED)
+    def start(self, swarm: Swarm) -> None:
+        """Connect a new peer in the outer swarm to the inner swarm, as its `Extension`."""
+        self._outer = swarm
+        swarm.models.take_over(as_files=True)
+        swarm.guard_work(partial(self._guard_work, swarm))
+        swarm.start_soon(self._inner_member.forward_changes, swarm)
+        swarm.start_soon(self._announce_outer_stop, swarm)
 
     def _report_step(self, name: str) -> None:
         if self._outer_settings.on_step is not None:
@@ -220,7 +225,7 @@ class OuterSwarmRepresentative:
             key = key_of(self._home)
             if key.address == inner_member.seat.key or await inner_member.contract.owner_of(key.address) == key.address:
                 return key
-            await sweep_representative_account(self._rpc, key, self._inner_ctx.site.key.address)
+            await sweep_representative_account(self._rpc, key, self._inner.key.address)
             # The key file is deleted last.
             for stale_file in (*self._home.glob("journal.sqlite*"), *self._home.glob("residual*"), key_file):
                 stale_file.unlink()
@@ -228,7 +233,7 @@ class OuterSwarmRepresentative:
         await trio.to_thread.run_sync(save_key, key, key_file)
         return key
 
-    async def _announce_outer_stop(self, outer: Context) -> None:
+    async def _announce_outer_stop(self, outer: Swarm) -> None:
         """Notify this swarm's members as soon as the higher-level (outer) swarm stops or resumes training, even if
         there is no new model.
         """
@@ -244,53 +249,52 @@ class OuterSwarmRepresentative:
 
     # Actions of the outer peer
 
-    async def _wrap_action(self, outer: Context, action: act.Action, execute: ActionRunner) -> None:
-        if isinstance(action, act.FetchFile):
-            await trio.to_thread.run_sync(self._copy_from_inner_store, outer, action.digest)
-        elif isinstance(action, act.Apply):
-            await self._pass_to_inner_swarm(outer, action.digest)
-        elif isinstance(action, act.Train):
-            await self._wait_for_inner_result(outer, action.base)
-        await execute()
+    @contextlib.asynccontextmanager
+    async def _guard_work(self, outer: Swarm, work: Work) -> AsyncIterator[None]:
+        if work.kind == "fetch":
+            await trio.to_thread.run_sync(self._copy_from_inner_store, outer, work.model)
+        elif work.kind == "apply":
+            await self._pass_to_inner_swarm(outer, work.model)
+        elif work.kind == "train":
+            await self._wait_for_inner_result(outer, work.model)
+        yield
 
-    def _copy_from_inner_store(self, outer: Context, model: Digest) -> None:
+    def _copy_from_inner_store(self, outer: Swarm, model: Digest) -> None:
         """Copy a model from this member's file store for its own (inner) swarm to its store for the higher-level
         (outer) swarm, to avoid downloading it. This call blocks.
 
         This matters for the initial model, which no other outer member may have.
         """
-        inner_store, inner_genesis = self._inner_ctx.content, self._inner_ctx.config.genesis
+        inner_store, inner_genesis = self._inner.models, self._inner.config.genesis
         if inner_store.has(model):
-            outer.content.put(inner_store.path(model))
-        elif model == outer.config.genesis and inner_store.has(inner_genesis) and outer.rule.HEADS:
+            outer.models.add(inner_store.path(model))
+        elif model == outer.config.genesis and inner_store.has(inner_genesis) and self._inner_member.rule.HEADS:
             with initial_model_file(
-                outer.rule, inner_store.path(inner_genesis)
+                self._inner_member.rule, inner_store.path(inner_genesis)
             ) as genesis:  # This adds the outer rule's own tensors.
-                outer.content.put(genesis)
+                outer.models.add(genesis)
 
-    async def _pass_to_inner_swarm(self, outer: Context, model: Digest) -> None:
+    async def _pass_to_inner_swarm(self, outer: Swarm, model: Digest) -> None:
         """Make this member's own (inner) swarm load the latest merged model of the higher-level (outer) swarm, once it
         has finished training from the previous one.
         """
-        inner_member, inner_store, best = self._inner_member, self._inner_ctx.content, outer.view.best
+        inner_member, inner_store, best = self._inner_member, self._inner.models, outer.view.best
         self._report_step("bring")
         inner_member.pin_models(model, best)
         with contextlib.suppress(ContentUnavailable):
-            if not await self._inner_ctx.stored_models.has(best):
-                await outer.stored_models.fetch(best)
+            if not await self._inner.models.is_intact(best):
+                await outer.models.fetch(best)
         for digest in {model, best}:
-            if not inner_store.has(digest) and outer.content.has(digest):
-                await trio.to_thread.run_sync(inner_store.put, outer.content.path(digest))
-        await fund_representative_account(self._rpc, self._inner_ctx.site.key, outer.store.me)
+            if not inner_store.has(digest) and outer.models.has(digest):
+                await trio.to_thread.run_sync(inner_store.add, outer.models.path(digest))
+        await fund_representative_account(self._rpc, self._inner.key, outer.address)
 
         def needs_no_begin() -> bool:
             return inner_member.final_state is not None or inner_member.seat.model == model
 
         await inner_member.wait_until(
             lambda: (
-                needs_no_begin()
-                or awaits_outer_model(self._inner_ctx.view, inner_member.seat)
-                or inner_member.is_stuck()
+                needs_no_begin() or awaits_outer_model(self._inner.view, inner_member.seat) or inner_member.is_stuck()
             )
         )
         if not needs_no_begin() and outer.view.phase is not Phase.STOPPED:
@@ -311,21 +315,21 @@ class OuterSwarmRepresentative:
         if inner_member.final_state is not None:
             # This speaker's report lets the other speakers exit, but a successor in this swarm would need the model
             # from them.
-            with trio.move_on_after(self._inner_ctx.settings.linger):
+            with trio.move_on_after(self._inner.settings.linger):
                 await inner_member.wait_until(
                     lambda: inner_member.final_state is None or inner_member.others_have_final_model()
                 )
 
-    async def _wait_for_inner_result(self, outer: Context, model: Digest) -> None:
+    async def _wait_for_inner_result(self, outer: Swarm, model: Digest) -> None:
         """Wait until the inner swarm has finished training from `model`. A stopped swarm returns the model unchanged."""
-        inner_member, inner, learner = self._inner_member, self._inner_ctx, self._learner
+        inner_member, inner, learner = self._inner_member, self._inner, self._learner
         if inner_member.seat.model != model:  # The outer swarm was reopened on its final model.
             await self._pass_to_inner_swarm(outer, model)
         await inner_member.wait_until(
             lambda: (
                 inner_member.seat.model == model
                 and awaits_outer_model(inner.view, inner_member.seat)
-                and inner.view.head in inner.store.held
+                and inner.models.holds_head
             )
         )
         learner.weight, learner.finished = (
@@ -334,10 +338,10 @@ class OuterSwarmRepresentative:
         )
         if learner.finished:
             schema, unchanged_weights = await outer.models.weights_schema(), self._home / "weights.safetensors"
-            await trio.to_thread.run_sync(copy_tensors, outer.content.path(model), unchanged_weights, schema)
+            await trio.to_thread.run_sync(copy_tensors, outer.models.path(model), unchanged_weights, schema)
             learner.weights = unchanged_weights
         else:
-            learner.weights = inner.content.path(inner.view.head)
+            learner.weights = inner.models.path(inner.view.head)
 
 
 async def verified_invitation_signatures(inner_member: NestedSwarmCoordinator) -> Sequence[bytes]:
@@ -351,7 +355,7 @@ async def verified_invitation_signatures(inner_member: NestedSwarmCoordinator) -
     return verify_invitation(
         inner_member.invitation, chain_id=outer.chain_id, contract=outer.contract, domain=await contract.domain(),
         config=outer.config(), view=await contract.state(), me=await contract.member(inner_member.delegate.address),
-        now=inner_member.ctx.clock(),
+        now=inner_member.swarm.now,
     )  # fmt: skip
 
 

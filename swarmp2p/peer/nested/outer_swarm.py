@@ -8,11 +8,10 @@ from pathlib import Path
 
 from swarmp2p.common.files import anchor_path
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, parse_model_adoption_rule
+from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
+from swarmp2p.ml.merge.nesting import require_nestable_merge_rules
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.peer.events import StepHook
 from swarmp2p.peer.options import DEFAULT_LISTEN_ADDRESSES, PeerOptions
 
@@ -71,52 +70,6 @@ class Outer:
                 f"Invalid value for `patience`: {self.patience!r:.60}.", "Pass a positive number of seconds."
             )
         PeerOptions(learner=None, listen=self.listen, announce=self.announce, on_step=self.on_step)
-
-
-def require_nestable_merge_rules(inner: Rule, outer: Rule, *apply_rules: MergedModelAdoptionRule) -> None:
-    """Raise `ConfigError` unless two swarms' aggregation algorithms (merge rules), and their rules for which weights a
-    member resumes from after a merge (apply rules), allow `inner` to be a member of `outer`.
-    """
-    if outer.wire.masked:
-        raise ConfigError(
-            "The outer swarm of a nested setup cannot use secure aggregation (wire=masked). Each inner swarm "
-            "joins through a smart contract, and a contract cannot register the key needed to mask updates.",
-            "Use secure aggregation in the inner swarms instead, to hide each member's update.",
-        )
-    if inner.HEADS:
-        raise ConfigError(
-            f"The inner swarm of a nested setup cannot use the aggregation rule {inner.id}. This rule compares "
-            f"updates with the previous model, so it would mistake a model received from the outer swarm for "
-            f"training progress.",
-            "Use weighted_mean, a median or Krum in the inner swarm. The outer swarm may use this rule.",
-        )
-    if inner.wire.waits:
-        codec = inner.wire.name.partition(".")[0]
-        raise ConfigError(
-            f"The inner swarm of a nested setup cannot use sparse updates (wire={codec}), because sparsification "
-            "would drop most of the changes received from the outer swarm.",
-            f"Choose another update codec for the inner swarm. The outer swarm may use wire={codec}.",
-        )
-    for rule in apply_rules:
-        if not rule.replaces_weights:
-            raise ConfigError(
-                f"Nested swarms do not support the setting `apply` = {rule.id}, because members must replace their local "
-                f"weights with each aggregated model.",
-                'Remove `apply` from the manifests of both swarms. For momentum, set rule = "fedavgm" in the outer swarm.',
-            )
-
-
-def reject_speculative_training_options(settings: PeerSettings) -> None:
-    """Raise `ConfigError` if the peer's `speculative` or `overlap` setting is on. In a swarm that is a member of
-    another, they would start training before the model to train from is known.
-    """
-    for name in ("speculative", "overlap"):
-        if getattr(settings, name):
-            raise ConfigError(
-                f"Nested swarms do not support the setting `{name}`, which would let members start training "
-                f"before the outer swarm's model has arrived.",
-                "Turn this setting off.",
-            )
 
 
 def compute_inner_rounds_per_outer_round(inner: Manifest, outer: Manifest) -> int:

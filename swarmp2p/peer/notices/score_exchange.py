@@ -102,7 +102,7 @@ class ScoreExchange:
         ctx = self._ctx
         site = ctx.site
         has_budget = site.learner.capabilities.privacy_budget is not None
-        keeps_gain = site.disclosure.only_votes or has_budget or ctx.is_nested
+        keeps_gain = site.disclosure.only_votes or has_budget or ctx.extensions.owns_weights
         return self._rule.sums_gains and not keeps_gain and ctx.view.head_round > 0
 
     def _send_news(self) -> None:

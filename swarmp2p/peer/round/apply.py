@@ -74,7 +74,7 @@ class DuringMergeTrainer:
         If the `overlap` setting is unset, the peer does so on slow network links.
         """
         ctx = self._ctx
-        if self._is_automatic and not ctx.is_nested:
+        if self._is_automatic:
             ctx.settings = replace(ctx.settings, overlap=ctx.downloads.slow_links)
         return bool(ctx.settings.overlap) and not ctx.rule.wire.masked and count_overlap_batches(ctx.interval) > 0
 
@@ -232,7 +232,9 @@ class ModelLoader:
     def _can_compare_models(self) -> bool:
         ctx = self._ctx
         learner = ctx.site.learner.capabilities
-        return ctx.site.trains and not (ctx.is_nested or learner.has_stateful_evaluation or learner.manages_rounds)
+        return ctx.site.trains and not (
+            ctx.extensions.owns_weights or learner.has_stateful_evaluation or learner.manages_rounds
+        )
 
     def _has_final_report(self, model: Digest) -> bool:
         """Return whether an earlier run has reported on `model`. While the vote is open, its comparison is made again."""
@@ -407,7 +409,8 @@ class ModelLoader:
             state.metrics = parse_metrics(returned, reported, state.warn)
             state.cases = extract_test_predictions(returned)
             state.case_scores = extract_case_scores(returned)
-            if validate and not self._ctx.is_nested:  # The others may choose it, even if this member has no metric.
+            # The others may choose the model, even if this member has no metric.
+            if validate and not self._ctx.extensions.owns_weights:
                 view = self._ctx.view
                 personal.record(model, state.capabilities, (digest, view.head, view.best))
             return state.metrics.get(reported)
@@ -416,7 +419,7 @@ class ModelLoader:
         metric = self._score_for_vote(digest, head, score, scratch) if validate else score(digest, head)
         warn_if_merged_model_much_worse(local_metric, metric, self._ctx.manifest.metric)
         start = mixing.load_start(head, load, scratch.new_path, holds_merged=not must_load_again)
-        if state.capabilities.should_change_weights and not self._ctx.is_nested:
+        if state.capabilities.should_change_weights and not self._ctx.extensions.owns_weights:
             self._ctx.unchanged_training.on_loaded(start, schema)
         return metric
 
@@ -440,7 +443,8 @@ class ModelLoader:
         is_decisive = self._may_be_last(model)
 
         def rescore_best(metric: float | None) -> bool:
-            weight = None if ctx.is_nested else ctx.store.weight  # An inner swarm's varies with turnout.
+            # With an extension's weights, the aggregation weight need not describe this member's data.
+            weight = None if ctx.extensions.owns_weights else ctx.store.weight
             # Members reopen a swarm, which raises its round limit, when they have new data.
             line.best_score.set_data_version((weight, view.max_rounds, ctx.site.learner.capabilities.data_version()))
             # New data can look like a collapse of the model.

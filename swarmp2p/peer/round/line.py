@@ -102,7 +102,9 @@ class ModelLine:
         """The personal layers. When a line ends, they return to those of the new head, if this member still has them."""
         self.has_own_personal_weights = not ctx.site.trains
         """Whether the learner holds the layers from which training continues, and not a new model's or the best one's."""
-        if (use_finder := ctx.site.learner.capabilities.use_personal_weights_finder) and not ctx.is_nested:
+        if (
+            use_finder := ctx.site.learner.capabilities.use_personal_weights_finder
+        ) and not ctx.extensions.owns_weights:
             use_finder(self._find_personal_weights)
 
     def _find_personal_weights(self, which: str) -> Path | None:

@@ -128,7 +128,7 @@ class ContentGarbageCollector:
         """
         ctx = self._ctx
         digests = {ctx.config.purpose}  # The swarm's terms, if they are a document that this home has.
-        digests |= ctx.files.pinned_digests
+        digests |= ctx.files.pinned_digests.union(*ctx.files.extension_pins.values())
         # A vote on an inherited initial model may make it the best one, even after `Keep` was decided.
         earlier = ctx.experiment.earlier
         digests.add(ctx.config.genesis if earlier.needs_vote else ctx.view.best)

@@ -122,8 +122,8 @@ class LocalUpdateTrainer:
         """Decide this before the update exists, because its submission could complete another round."""
         ctx = self._ctx
         me = ctx.view.member(ctx.store.me)
-        # The other members of an inner swarm stand for this site in the outer one, so they continue.
-        if ctx.is_nested or me is None or not (me.last_round and ctx.view.merged_rounds):
+        # An extension's models may have learned from this site through others.
+        if ctx.extensions.owns_weights or me is None or not (me.last_round and ctx.view.merged_rounds):
             return
         learner = ctx.site.learner
         # Without a best model, the swarm would end with one that has forgotten the site. The first vote takes two rounds.
@@ -166,8 +166,8 @@ class LocalUpdateTrainer:
     async def step_ahead_residual(self) -> Path | None:
         """Return the path of the next update's residual if training should start from a share of it, or else None."""
         ctx = self._ctx
-        # The members of a nested swarm load the outer model themselves, without their speaker's residual.
-        if ctx.is_nested or not MemberTurn(ctx.rule, await ctx.apply_rule()).needs_residual:
+        # An extension loads its models without the residual.
+        if ctx.extensions.owns_weights or not MemberTurn(ctx.rule, await ctx.apply_rule()).needs_residual:
             return None
         async with ctx.files.own_update_lock:  # An update that is being published is about to replace the residual.
             pass

@@ -1,18 +1,17 @@
-"""What the code that starts a peer supplies to it, before the peer's context exists."""
+"""What the code that starts a peer supplies to it, and what its extensions have registered."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import Literal
 
 import trio
 
-from swarmp2p.core.actions import Action
+from swarmp2p.core.actions import Action, Apply, FetchFile, SendUpdate, Train
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.contributions import Invitee
-from swarmp2p.core.types import Address
+from swarmp2p.core.types import Address, Digest
 from swarmp2p.peer.events import EventBroadcaster
-
-ActionHandler: TypeAlias = Callable[[], Awaitable[None]]
 
 
 @dataclass(frozen=True)
@@ -32,5 +31,48 @@ class PeerHooks:
     """Ends the peer if the chain has lost a merge. It is None on chains where that may be a normal reorganization."""
     departing_validators: Callable[[View, frozenset[Address]], frozenset[Address]] | None = None
     """Takes the view and its members, and returns the validators that stay connected although they are not members."""
-    wrap_action: Callable[[Action, ActionHandler], Awaitable[None]] | None = None
-    """For a nested swarm, a function that receives each action and its handler, and decides when to call the handler."""
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """A longer task of a peer, which an extension can guard.
+
+    Attributes:
+        kind: "fetch" downloads a merged model, "apply" loads and validates one, "train" trains from one and writes an
+            update, and "submit" sends that update's digest to the contract.
+        model: The digest of that merged model or update.
+    """
+
+    kind: Literal["fetch", "apply", "train", "submit"]
+    model: Digest
+
+
+def _describe_work(action: Action) -> Work | None:
+    match action:
+        case FetchFile():
+            return Work("fetch", action.digest)
+        case Apply():
+            return Work("apply", action.digest)
+        case Train():
+            return Work("train", action.base)
+        case SendUpdate():
+            return Work("submit", action.digest)
+    return None
+
+
+@dataclass
+class ExtensionHooks:
+    """What the extensions have registered in one contract. `peer.extension.Swarm` documents each part."""
+
+    checks: list[Callable[[str], object]] = field(default_factory=list)
+    guards: list[Callable[[Work], AbstractAsyncContextManager[object]]] = field(default_factory=list)
+    owns_weights: bool = False
+    """Whether an extension loads models of its own into the learner, so that one round need not continue another."""
+
+    async def run_guarded(self, action: Action, handler: Callable[[], Awaitable[None]]) -> None:
+        """Run an action's handler inside all guards."""
+        async with AsyncExitStack() as stack:
+            if self.guards and (work := _describe_work(action)) is not None:
+                for guard in self.guards:
+                    await stack.enter_async_context(guard(work))
+            await handler()

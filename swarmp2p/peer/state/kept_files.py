@@ -17,6 +17,8 @@ class KeptFiles:
     """Whether the store publishes `Context.public_digests` to an IPFS node, so that it has to keep all of them."""
     pinned_digests: frozenset[Digest] = frozenset()
     """Files that stay in the store although no round needs them."""
+    extension_pins: dict[object, frozenset[Digest]] = field(default_factory=dict)
+    """The files that each extension keeps in the store."""
     last_gc_head: Digest | None = None
     """The latest head that was stored locally during a garbage collection. Its merge inputs have been deleted."""
     own_update_lock: trio.Lock = field(default_factory=trio.Lock)

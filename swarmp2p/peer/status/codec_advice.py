@@ -109,9 +109,12 @@ class CodecAdvisor:
         me = ctx.view.member(ctx.store.me)
         is_founder = me is not None and not {me.address, me.owner}.isdisjoint(ctx.manifest.founders)
         has_real_links = ctx.tls is not None and ctx.tls.server.has_remote_client
-        # Sums, counts and trees must arrive exactly, and a nested swarm restricts the codecs of both of its levels.
+        # Sums, counts and trees must arrive exactly, and an extension that loads other models may restrict the codecs.
         return (
-            is_founder and has_real_links and not ctx.site.learner.capabilities.shares_statistics and not ctx.is_nested
+            is_founder
+            and has_real_links
+            and not ctx.site.learner.capabilities.shares_statistics
+            and not ctx.extensions.owns_weights
         )
 
     def _warn_unless_told(self, advice: str) -> None:

@@ -47,7 +47,7 @@ class JudgmentMonitor:
 
     def _warn(self, text: str) -> None:
         ctx = self._ctx
-        selects_elsewhere = ctx.is_nested or ctx.site.learner.capabilities.manages_rounds
+        selects_elsewhere = ctx.extensions.owns_weights or ctx.site.learner.capabilities.manages_rounds
         if self._is_expected and ctx.view.merged_rounds and not (self._has_warned or selects_elsewhere):
             self._has_warned = True
             _log.warning("%s See docs/concepts/best-model.md", text)

@@ -32,12 +32,7 @@ def require_private_learner(learner: object | None, epsilon: float | None) -> No
 
 def require_spending_within(learner: LearnerCapabilities, epsilon: float | None) -> None:
     """Raise `LearnerFailed` unless a learner that keeps its own account reports at most `epsilon` after its training."""
-    if (
-        epsilon is None
-        or learner.privacy_spent is None
-        or learner.privacy_budget is not None
-        or learner.represents_swarm
-    ):
+    if epsilon is None or learner.privacy_spent is None or learner.privacy_budget is not None:
         return
     report = learner.privacy_spent()
     spent = report.get("epsilon") if isinstance(report, Mapping) else None

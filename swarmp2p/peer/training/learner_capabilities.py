@@ -270,11 +270,6 @@ class LearnerCapabilities:
         return [name for name in LEARNER_PRIVACY_METHOD_NAMES if self._find_method(name) is not None]
 
     @property
-    def represents_swarm(self) -> bool:
-        """Whether the learner stands for an inner swarm, whose members each keep their own privacy account."""
-        return getattr(self._learner, "represents_swarm", None) is True
-
-    @property
     def supports_privacy_budget(self) -> bool:
         """Whether the learner could train with a budget, even if it has none."""
         return hasattr(self._learner, "privacy_budget")

@@ -31,6 +31,7 @@ from tests.control.terms.manifest_support import FOUNDER, MINIMAL
 EVERY_KEY = """
 name = "all"
 purpose_file = "terms.pdf"
+attachments = ["units=mg/dL", "codes=ICD-10"]
 chain = { rpc = ["http://127.0.0.1:8545"], id = 31415 }
 model = { file = "genesis.safetensors", public = true }
 program = { data = "data.toml" }
@@ -213,6 +214,7 @@ def test_digest_covers_agreed_terms_but_not_local_settings() -> None:
         {"best_model_rule": "strict"},
         {"rewards": PAYS}, {"metric": replace(m.metric, maximize=False)},
         {"metric": replace(m.metric, min_delta=0.001)}, {"apply": "elastic/1;alpha=0.5"},
+        {"attachments": ("units=mg",)},
         {"public": True}, {"public": False}, {"epsilon": 8.0}, {"metric": replace(m.metric, report="votes")},
         {"update_size": 9_000, "update_schema": b"\x06" * 32}, {"program": _raw_cid("program")},
     ):  # fmt: skip

@@ -19,18 +19,18 @@ from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.core.types import VoteKind
 from swarmp2p.dataplane.content.unixfs import parse_cid
-from swarmp2p.dataplane.network.streams import send_request_and_read_response
 from swarmp2p.ml.merge.tensors import write_weights
-from swarmp2p.peer.evaluation import evaluator, masked_sums, predictions, statement_sync
+from swarmp2p.peer import documents
+from swarmp2p.peer.evaluation import evaluator, masked_sums, predictions
 from swarmp2p.peer.evaluation.signed_results import (
     EvaluationStatementStore,
     ResultsTable,
     format_address_as_hex,
     statements_of_kind,
 )
-from swarmp2p.peer.evaluation.statement_sync import EVALUATION_EXCHANGE_PROTOCOL_ID, SIGNED_FILE_MESSAGE_PREFIX
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm
+from tests.peer.documents_support import push
 from tests.peer.evaluation.made_up import pooled
 from tests.peer.swarm_support import Average
 from tests.quick_swarm import open_quick_swarm
@@ -224,16 +224,16 @@ async def test_lent_model_is_deleted_after_the_run(tmp_path: Path) -> None:
 
 async def test_an_offer_that_failed_during_training_is_repeated_before_the_exit(tmp_path, monkeypatch):
     """A member refuses offers while it starts, and a short run can end before the next attempt is due."""
-    send, hosts = statement_sync.send_request_and_read_response, set()
+    send, hosts = documents.send_request_and_read_response, set()
 
-    async def fail_once(host, *arguments):
-        if host.address == swarm.keys["alice"].address and not hosts:
+    async def fail_once(host, member, protocol, *arguments):
+        if host.address == swarm.keys["alice"].address and protocol.endswith("/statements") and not hosts:
             hosts.add(host)
             raise PeerUnreachable("The member is still starting.")
-        return await send(host, *arguments)
+        return await send(host, member, protocol, *arguments)
 
-    monkeypatch.setattr(statement_sync, "send_request_and_read_response", fail_once)
-    monkeypatch.setattr(statement_sync, "INITIAL_RETRY_DELAY", statement_sync.MAX_RETRY_DELAY)
+    monkeypatch.setattr(documents, "send_request_and_read_response", fail_once)
+    monkeypatch.setattr(documents, "INITIAL_RETRY_DELAY", documents.MAX_DELIVERY_RETRY_DELAY)
     async with open_quick_swarm(FIRST, NAMES[:2], rounds=3, folder=tmp_path, f=0, settings=QUICK) as swarm:
         await run(swarm, {"alice": Site(1), "bob": Site(2)}, alice=TABLE)
         assert tables(swarm, "bob")["alice"].final
@@ -399,12 +399,7 @@ async def test_statements_from_non_members_are_discarded(tmp_path: Path) -> None
             host, alice = bob.context.host, swarm.keys["alice"].address
             await host.wait_connected([alice])
             for data in (b"nonsense", *(box.path(each.cid).read_bytes() for each in made)):
-                assert (
-                    await send_request_and_read_response(
-                        host, alice, EVALUATION_EXCHANGE_PROTOCOL_ID, SIGNED_FILE_MESSAGE_PREFIX + data, 1
-                    )
-                    == SIGNED_FILE_MESSAGE_PREFIX
-                )
+                assert await push(host, alice, "statements", data) == {"wanted": []}
         assert EvaluationStatementStore(tmp_path / "alice", swarm.manifest).statements() == made[1:]
 
 

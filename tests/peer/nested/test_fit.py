@@ -9,12 +9,9 @@ from multiformats import CID
 from swarmp2p import ConfigError, NestedPeer, Outer, PeerSettings
 from swarmp2p.control.terms.manifest import Manifest, Rewards
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
+from swarmp2p.ml.merge.nesting import reject_speculative_training_options
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.peer.nested.outer_swarm import (
-    compute_inner_rounds_per_outer_round,
-    reject_speculative_training_options,
-    require_nestable_swarms,
-)
+from swarmp2p.peer.nested.outer_swarm import compute_inner_rounds_per_outer_round, require_nestable_swarms
 from swarmp2p.testing.local_swarm import local_draft
 
 PROGRAM = CID.decode("bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku")

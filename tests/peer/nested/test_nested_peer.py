@@ -191,7 +191,7 @@ def test_inner_swarm_catches_up_after_losing_a_model_with_its_speaker(
             """Report no metric, so that the lost model is not fetched as the best model."""
 
     async def fetch_but_the_first(self: NestedSwarmCoordinator, model: bytes) -> None:
-        if self.ctx.manifest.name == "north" and self.seat.merged_rounds == 1 and model == self.seat.model:
+        if self.swarm.terms.name == "north" and self.seat.merged_rounds == 1 and model == self.seat.model:
             if self.is_speaker and not gone:
                 gone.extend(name for name, peer in run.peers.items() if peer.address == peer.speaker and name < "d")
                 run.scopes[gone[0]].cancel()

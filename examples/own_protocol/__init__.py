@@ -1,0 +1,1 @@
+"""An application that adds a protocol of its own to its peers."""
