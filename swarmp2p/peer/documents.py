@@ -5,10 +5,10 @@ For each member and type, it remembers the IDs that the member has had, and send
 
 1. On a new connection, or after a restart, two members *compare* a digest of each type's IDs. Equal ones need nothing.
 2. Otherwise, and whenever it gets a new document, a member *offers* the IDs, and the other names those that it wants.
-3. The member *pushes* those documents. It skips the offer for a new document that is hardly larger than its ID.
+3. The member *pushes* those documents. It skips the offer for documents that are hardly larger than their IDs.
 
 For example, Ann signs a vote and pushes it to Bob, who verifies and stores it. It is now new at Bob, so he pushes it to
-Cy, but not back to Ann. Dee was off. When she connects to Cy, their digests differ, and he offers her all his IDs.
+Cy, but not back to Ann. Dee was off. When she connects to Cy, their digests differ, and he sends her all signatures.
 
 Three rules hold. Nothing is sent while nothing changes. A digest, an offer or an answer depends only on documents that
 its receiver may get. And nothing that a member sends or withholds stops this peer, or delays another member or type.
@@ -50,7 +50,7 @@ MAX_HEADER_BYTES = 1 << 20
 MAX_PUSH_BYTES = 1 << 22
 """The largest total size of the documents in one push, unless a single document is larger."""
 MAX_UNOFFERED_BYTES = 1024
-"""The largest `max_bytes` of a type whose new documents are pushed without an offer."""
+"""The largest `max_bytes` of a type whose documents are pushed without an offer."""
 
 
 class DocumentType(ABC):
@@ -470,13 +470,13 @@ class DocumentStore:
         is_full = progress.needs_full_offer
         protocol = f"{DOCUMENTS_PROTOCOL_ID}/{kind.name}"
         try:
-            wanted = unsent
-            if is_full or kind.max_bytes > MAX_UNOFFERED_BYTES:
+            if kind.max_bytes <= MAX_UNOFFERED_BYTES:
+                await self._push(kind, member, unsent, is_full=is_full)
+            else:
                 answer = await self._ask(member, protocol, {"offer": unsent, "complete": is_full})
                 asked_for = {*_read_strings(answer["wanted"])}
-                wanted = [id_ for id_ in unsent if id_ in asked_for]
-            if wanted:
-                await self._push(kind, member, wanted, is_full=is_full)
+                if wanted := [id_ for id_ in unsent if id_ in asked_for]:
+                    await self._push(kind, member, wanted, is_full=is_full)
         except Exception as error:
             _log.info("Could not send documents of the type %s to 0x%s: %r", kind.name, member.hex(), error)
             progress.failed = frozenset(unsent)

@@ -1,6 +1,6 @@
 """Extensions: what they get from a peer, what they can refuse, and how long they last."""
 
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import numpy as np
 import pytest
@@ -11,6 +11,7 @@ from interop.support.counting_learner import CountingLearner
 from swarmp2p import ConfigError
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.errors import LearnerFailed, PeerUnreachable
+from swarmp2p.peer.extension import DocumentType, content_id
 from swarmp2p.peer.options import PeerOptions
 from tests.control.terms.manifest_support import MINIMAL
 from tests.peer.documents_support import push
@@ -134,6 +135,66 @@ async def test_a_request_fails_with_one_error():
         board.notes.name = "proposals"
         with pytest.raises(ConfigError, match="Two types of documents"):
             server.documents.register(board.notes)
+
+
+class Letters(DocumentType):
+    """Documents that each consist of the address of their only recipient."""
+
+    name = "letters"
+
+    def __init__(self):
+        self.held = {}
+        self.has_arrived = trio.Event()
+
+    def start(self, swarm):
+        self.swarm = swarm
+        swarm.documents.register(self)
+
+    def ids(self):
+        return self.held.keys()
+
+    def is_for(self, id_, member):
+        return self.held[id_] == member
+
+    def distant_recipients(self):
+        return self.swarm.online() & {*self.held.values()}
+
+    async def read(self, id_):
+        return self.held[id_]
+
+    async def add(self, data, sender):
+        self.held[content_id(data)] = data
+        self.has_arrived.set()
+
+
+@pytest.mark.integration
+@real_peers
+async def test_in_a_sparse_swarm_notes_reach_all_and_a_letter_only_its_distant_recipient():
+    names = [f"site{number}" for number in range(8)]
+    send, arrivals = trio.open_memory_channel(len(names))
+    boards = {name: NoticeBoard("", lambda *_, name=name: send.send_nowait(name)) for name in names}
+    letters = {name: Letters() for name in names}
+    async with open_swarm(*names, real_layers=True) as swarm, AsyncExitStack() as stack:
+        for name in names:
+            await stack.enter_async_context(swarm.peer(name, None, extensions=[boards[name], letters[name]]))
+        await boards[names[-1]].notes.post("hello")
+        assert {await arrivals.receive() for _ in names} == {*names}
+
+        def find_distant():
+            pairs = (
+                (each, member)
+                for each in letters.values()
+                for member in each.swarm.online() - each.swarm.documents.partners(each)
+            )
+            return next(pairs, None)
+
+        while (distant := find_distant()) is None:
+            await trio.sleep(0.1)
+        author, address = distant
+        (recipient,) = (each for each in letters.values() if each.swarm.address == address)
+        await author.add(address, author.swarm.address)
+        await recipient.has_arrived.wait()
+    assert {each for each in letters.values() if each.held} == {author, recipient}
 
 
 @pytest.mark.integration

@@ -47,6 +47,7 @@ from swarmp2p.peer.evaluation.signed_results import (
     statements_of_kind,
 )
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
+from swarmp2p.peer.extension import Swarm
 from swarmp2p.peer.learner import (
     Learner,
     extract_case_scores,
@@ -81,7 +82,7 @@ class Evaluator:
         self, context: Context, statement_sync: EvaluationResultsExchange, may_keep_waiting: Callable[[], bool]
     ) -> None:
         self._ctx, self._statement_sync, self._may_keep_waiting = context, statement_sync, may_keep_waiting
-        self._table = LocalEvaluationResults(context, statement_sync)
+        self._table = LocalEvaluationResults(Swarm(context), context.site, statement_sync, context.training_round)
         self._final_evaluation: _FinalEvaluation | None = None
 
     def on_head_applied(self, round_: int, merged: Digest) -> None:

@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import trio
 
@@ -10,10 +10,10 @@ from swarmp2p import timeouts
 from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Digest, Phase
+from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.ml.detailed_results import DetailedResults, ScoreMoments
 from swarmp2p.ml.result_redaction import MAX_ROUNDING_ERROR
-from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation.redaction import redact_result
 from swarmp2p.peer.evaluation.signed_results import (
     RECENT_ROUNDS_IN_RESULTS_TABLE,
@@ -25,7 +25,9 @@ from swarmp2p.peer.evaluation.signed_results import (
     statements_of_kind,
 )
 from swarmp2p.peer.evaluation.statement_sync import EvaluationResultsExchange
+from swarmp2p.peer.extension import Swarm
 from swarmp2p.peer.learner import imported_package_versions
+from swarmp2p.peer.state.site import Site
 
 _log = logging.getLogger(__name__)
 
@@ -36,13 +38,20 @@ RESULTS_TABLE_SIGNING_INTERVAL = 10.0
 class LocalEvaluationResults:
     """The results of evaluating models on this peer's own data, which it can publish to the other members as a signed
     table. A peer that discloses nothing signs no table.
+
+    `number_round` turns one of the contract's rounds into the number that people read.
     """
 
-    def __init__(self, context: Context, statement_sync: EvaluationResultsExchange) -> None:
-        self._ctx, self._statement_sync = context, statement_sync
+    def __init__(
+        self, swarm: Swarm, site: Site, statement_sync: EvaluationResultsExchange, number_round: Callable[[int], int]
+    ) -> None:
+        self._swarm = swarm
+        self._site = site
+        self._statement_sync = statement_sync
+        self._number_round = number_round
         self.results: dict[str | int, EvaluationResult] = {}
         """The results for merged models by round, and for members' local models by account."""
-        self.shares_model = context.site.disclosure.shares_model
+        self.shares_model = site.disclosure.shares_model
         """Whether this member will share its local model for evaluation."""
         self.shared_model: EvaluatedModel | None = None
         """The local model that this member shares, once it can be fetched."""
@@ -62,7 +71,7 @@ class LocalEvaluationResults:
         """Restore this peer's evaluation results after a restart, from the signed results table that it stored earlier."""
         await self._statement_sync.refresh()
         for table in statements_of_kind(self._statement_sync.statements, ResultsTable):
-            if table.member == self._ctx.store.me:
+            if table.member == self._swarm.address:
                 self.share = table.says.share
                 self._shared_earlier = {result.trained_by or result.round: result for result in table.says.results}
         recorded = self.results
@@ -77,26 +86,26 @@ class LocalEvaluationResults:
         Its table may have changed, so that it now tests on rows that it has trained on. A program with its own learner
         decides for itself when its test data changes.
         """
-        view = self._ctx.view
+        view = self._swarm.view
         is_finished = view.phase is Phase.STOPPED and view.head == self._contradicted_head
-        return is_finished and self._ctx.site.learner.capabilities.is_subprocess
+        return is_finished and self._site.learner.capabilities.is_subprocess
 
     def _compare_with_shared(self, result: EvaluationResult) -> None:
         """Warn once if a merged model's result contradicts the one that this member has shared, and restore that one if
         `keeps_shared_results`.
         """
-        ctx, shared = self._ctx, self._shared_earlier.get(result.round)
+        swarm, shared = self._swarm, self._shared_earlier.get(result.round)
         if result.trained_by or shared is None or shared.model != result.model:
             return
-        if self._contradicted_head == ctx.view.head or not _are_different(shared, result, ctx.manifest.metric.name):
+        if self._contradicted_head == swarm.view.head or not _are_different(shared, result, swarm.terms.metric.name):
             return
-        self._contradicted_head = ctx.view.head
+        self._contradicted_head = swarm.view.head
         if self.keeps_shared_results:
             self.results = dict(self._shared_earlier)
         _log.warning(
             "The model of round %d no longer gives the test results that this member has shared, as happens when the "
             "data has changed. %s",
-            ctx.training_round(result.round or 0),
+            self._number_round(result.round or 0),
             "The shared results stay as they were. To test the model on new patients, use `swarmp2p predict`."
             if self.keeps_shared_results
             else "The new results replace them. Check that no training samples have become test samples.",
@@ -130,15 +139,15 @@ class LocalEvaluationResults:
             correlations={} if cases is None or best is None else best.correlations(cases),
             details=details,
         )
-        if not self._ctx.site.disclosure.is_exact:
-            result = redact_result(result, self._ctx.manifest.metric.name, case_scores)
+        if not self._site.disclosure.is_exact:
+            result = redact_result(result, self._swarm.terms.metric.name, case_scores)
         earlier = self.results.get(tested.trained_by or tested.round)
         if details is None and earlier is not None and earlier.model == tested.model and not result.is_redacted:
             result = result.model_copy(update={"details": earlier.details})
         self.results[tested.trained_by or tested.round] = result
         self._compare_with_shared(result)
         for round_ in sorted(key for key in self.results if isinstance(key, int))[:-RECENT_ROUNDS_IN_RESULTS_TABLE]:
-            if round_ != self._ctx.view.best_round:
+            if round_ != self._swarm.view.best_round:
                 del self.results[round_]
 
     async def publish(self, *, final: bool = False) -> None:
@@ -147,10 +156,10 @@ class LocalEvaluationResults:
 
         The first table is empty and signals that results will follow.
         """
-        ctx, level = self._ctx, self._ctx.site.disclosure.level
+        swarm, level = self._swarm, self._site.disclosure.level
         if level is None:
             return
-        head = ctx.view.head if final else None
+        head = swarm.view.head if final else None
         inputs = (*self.results.values(), self.shares_model, self.shared_model, self.share, head)
         if inputs == self._published_inputs or trio.current_time() < self._retry_at:
             return
@@ -162,15 +171,15 @@ class LocalEvaluationResults:
         try:
             table = ResultsTable(
                 tells=level, results=tuple(results), lends=self.shares_model, loan=self.shared_model, share=self.share,
-                final=None if head is None else ctx.cid(head), packages=self._packages(),
+                final=None if head is None else cid_text(head, swarm.config.size), packages=self._packages(),
             )  # fmt: skip
             if table != self._published_table:
                 self.due = (
                     trio.current_time()
                     + timeouts.scale_for_latency(RESULTS_TABLE_SIGNING_INTERVAL)
-                    * large_swarm_extra_peer_delay_factor(len(ctx.view.members)) ** 2
+                    * large_swarm_extra_peer_delay_factor(len(swarm.view.members)) ** 2
                 )
-                await trio.to_thread.run_sync(self._statement_sync.statement_store.sign_and_add, table, ctx.site.key)
+                await trio.to_thread.run_sync(self._statement_sync.statement_store.sign_and_add, table, self._site.key)
                 self._published_table = table
                 await self._statement_sync.refresh()
             self._published_inputs = inputs
@@ -180,7 +189,7 @@ class LocalEvaluationResults:
 
     def _packages(self) -> dict[str, str]:
         published = getattr(self._published_table, "packages", None)
-        proxy = self._ctx.site.learner.capabilities.streaming
+        proxy = self._site.learner.capabilities.streaming
         return published or dict(imported_package_versions() if proxy is None else proxy.packages_in_use())
 
 
