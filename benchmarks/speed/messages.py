@@ -58,7 +58,7 @@ def count_tasks(task: trio.lowlevel.Task) -> int:
 async def measure(size: int, kind: str) -> None:
     messages = Counter[str]()
     sizes = Counter[str]()
-    task_counts = []
+    task_counts: list[int] = []
     merged_at = -np.inf
     publish, train = MemoryNetwork.publish, LocalUpdateTrainer.train
 

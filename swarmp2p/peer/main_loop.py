@@ -156,7 +156,7 @@ class PeerMainLoop:
         self.line = line = ModelLine(ctx)
         self._overlap_trainer = DuringMergeTrainer(ctx)
         self._masking = masking = SecureAggregationMasker(ctx, self._prefetcher.announce)
-        self._sizes = SizeExchange(ctx, ctx.reachable_members, trains=ctx.site.trains)
+        self._sizes = SizeExchange(ctx, trains=ctx.site.trains)
         self._training = LocalUpdateTrainer(
             ctx, line, self._overlap_trainer, masking, self._sizes, self._prefetcher.announce
         )
@@ -173,21 +173,27 @@ class PeerMainLoop:
         )
         self.contributions = ContributionTracker(ctx)
         self.completion = TrainingCompletionTracker(ctx, self.proposals)
-        self._presence = PresenceMonitor(ctx, ctx.reachable_members)
+        self._presence = PresenceMonitor(ctx)
         if ctx.tls is not None and ctx.tls.relay.rpc_proxy is not None:
             ctx.tls.relay.rpc_proxy.explain_postponement = partial(explain_postponed_update, ctx)
         self._work_timer = WorkTimer(ctx, ctx.site.learner, ctx.fetcher)
-        self.pace = PaceMonitor(ctx, self._work_timer)
+        self.pace = PaceMonitor(ctx, self._work_timer, ctx.name_of, trains=ctx.site.trains)
         self._capacity = CapacityMeter(ctx)
         self._coordinator = Coordinator(ctx)
         self._status = StatusExchange(
             ctx, self._delivery, ctx.activity, self._describe_status, self._presence.check_work
         )
-        self._announcer = ModelAnnouncer(ctx, self._delivery)
+        self._announcer = ModelAnnouncer(ctx, self._delivery, ctx.jobs, ctx.contract.look, ctx.emit)
         self._receipts = TransferReceiptExchange(ctx, self._delivery)
         self._history = HistoryScanner(ctx)
         self._round_log = RoundLog(ctx, ctx.host, self._work_timer, ctx.name_of, ctx.summarize)
-        self._scores = ScoreExchange(ctx, self._delivery)
+        self._scores = ScoreExchange(
+            ctx,
+            self._delivery,
+            ctx.manifest,
+            is_strict=ctx.was_founded_strict or not ctx.rule.OF_THE_MEAN,
+            keeps_gain=self._keeps_gain,
+        )
         loader = ModelLoader(
             ctx,
             line,
@@ -266,6 +272,11 @@ class PeerMainLoop:
                 self._overlap_trainer.close()
                 self._masking.discard_draft()
                 self._roles.close()
+
+    def _keeps_gain(self) -> bool:
+        site = self._ctx.site
+        has_budget = site.learner.capabilities.privacy_budget is not None
+        return site.disclosure.only_votes or has_budget or self._ctx.extensions.owns_weights
 
     def _may_be_restart(self, error: SwarmError) -> bool:
         """Return whether an error is normal while another member restarts. If that lasts, another warning names it."""
@@ -354,7 +365,7 @@ class PeerMainLoop:
         """Start the work that no action stands for, now that the local state matches the view."""
         self._prefetcher.refresh()
         self._slice_streamer.refresh()
-        self._announcer.refresh()
+        self._announcer.refresh(self._ctx.chain.leaders_by_round)
         self._receipts.refresh()
         self._history.refresh()
         self.contributions.refresh()

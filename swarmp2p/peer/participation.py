@@ -18,12 +18,10 @@ from swarmp2p.peer.events import Result, Round, Status
 from swarmp2p.peer.hosting.hosted_member import HostedMember
 from swarmp2p.peer.hosting.membership import Membership
 from swarmp2p.peer.main_loop import PeerMainLoop
-from swarmp2p.peer.record.final_model import load_final_model
-from swarmp2p.peer.record.merged_models import MergedModels
+from swarmp2p.peer.record.merged_models import MergedModels, load_final_model
 from swarmp2p.peer.runtime.round_stream import CompletedRoundStream
-from swarmp2p.peer.status.codec_advice import CodecAdvisor
 from swarmp2p.peer.status.judgment_warning import JudgmentMonitor
-from swarmp2p.peer.status.round_times import RoundTimer
+from swarmp2p.peer.status.round_times import CodecAdvisor, RoundTimer
 from swarmp2p.peer.status.snapshot import build_status, maintain_status_file
 from swarmp2p.peer.status.status_text import list_first_names
 from swarmp2p.peer.status.wait_log import WaitLog
@@ -47,14 +45,22 @@ class Participation:
         self.context = context
         self.models = models
         self.last_round = last_round
-        self.main_loop = PeerMainLoop(context, self._on_applied, lambda: self._wait_log.check())
+        self.main_loop = PeerMainLoop(context, self._on_applied, self._on_observed)
         self._wait_log: WaitLog = WaitLog(context, self._unused_tickets, self.main_loop.pace.is_wait_usual)
         self.hosted: HostedMember | None = None
         self.last_multiaddrs: tuple[str, ...] | None = None
         """The addresses that tickets name between two swarms. It is None until the network has closed."""
         self._rounds = rounds
-        self._reports = ValidationMetricCollector(context)
-        self._judgments = JudgmentMonitor(context)
+        self._reports = ValidationMetricCollector(
+            context, context.contract, context.jobs, only_votes=context.manifest.only_votes
+        )
+        self._judgments = JudgmentMonitor(
+            context.summarize,
+            has_stop_rule=bool(context.config.patience) or context.manifest.metric.target is not None,
+            selects_elsewhere=lambda: (
+                context.extensions.owns_weights or context.site.learner.capabilities.manages_rounds
+            ),
+        )
         self._evaluation = EvaluationService(context)
         self._timer = RoundTimer(context)
         self._codec_advisor = CodecAdvisor(context)
@@ -87,11 +93,8 @@ class Participation:
         async with trio.open_nursery() as nursery:
             services = (
                 self.main_loop,
-                self._reports,
-                self._judgments,
                 self._evaluation,
                 self._timer,
-                self._codec_advisor,
             )
             for service in services:
                 nursery.start_soon(service.run)
@@ -114,6 +117,11 @@ class Participation:
                     await ctx.wait_for_change()
                 self._has_saved_results = False
                 self._rounds.resume()
+
+    def _on_observed(self) -> None:
+        self._wait_log.check()
+        self._reports.refresh()
+        self._judgments.check(self.context.view)
 
     def _require_trained_model(self) -> None:
         """Fail if the members have stopped without a model because they could not train, rather than by someone's order."""

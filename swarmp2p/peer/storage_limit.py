@@ -7,7 +7,8 @@ rounds do not need. The receipts end when their share is used up, and the record
 from contextlib import suppress
 
 from swarmp2p.common.home import DOWNLOAD_RECEIPTS_DB_FILE
-from swarmp2p.peer.context import Context
+from swarmp2p.peer.state.peer_state import PeerState
+from swarmp2p.peer.state.site import Site
 
 DATABASE_BYTES = 4_000_000
 """Room for the journal, and for the write-ahead logs of two databases."""
@@ -20,41 +21,41 @@ MIN_RECORDED_ROUNDS = 30
 """The rounds for which the record always has space, so that it shows the latest one under any limit."""
 
 
-def bytes_for_rounds(ctx: Context) -> int:
+def bytes_for_rounds(peer: PeerState) -> int:
     """Return the space to reserve for everything that does not grow with the rounds."""
-    files = (len(ctx.view.members) + EXTRA_MODELS) * (1 + ctx.settings.keep_rounds)
-    return DATABASE_BYTES + files * (ctx.config.size + FILE_OVERHEAD_BYTES)
+    files = (len(peer.view.members) + EXTRA_MODELS) * (1 + peer.settings.keep_rounds)
+    return DATABASE_BYTES + files * (peer.config.size + FILE_OVERHEAD_BYTES)
 
 
-def bytes_always_needed(ctx: Context) -> int:
+def bytes_always_needed(peer: PeerState) -> int:
     """Return the space that the peer may use even if its limit is lower."""
-    return bytes_for_rounds(ctx) + estimate_record_bytes(ctx, MIN_RECORDED_ROUNDS)
+    return bytes_for_rounds(peer) + estimate_record_bytes(peer, MIN_RECORDED_ROUNDS)
 
 
-def estimate_record_bytes(ctx: Context, rounds: int) -> int:
+def estimate_record_bytes(peer: PeerState, rounds: int) -> int:
     """Return the approximate size of so many rounds in the local record."""
-    return rounds * max(1, len(ctx.view.members)) * RECORD_BYTES_PER_UPDATE
+    return rounds * max(1, len(peer.view.members)) * RECORD_BYTES_PER_UPDATE
 
 
-def bytes_for_record(ctx: Context) -> int | None:
+def bytes_for_record(peer: PeerState, site: Site) -> int | None:
     """Return the space for the local record, including the copy that replaces it, or None if there is no limit."""
-    if (spare := _count_spare_bytes(ctx)) is None:
+    if (spare := _count_spare_bytes(peer, site)) is None:
         return None
-    receipts = max(_measure_receipts(ctx), int(spare * RECEIPTS_SHARE))
-    return estimate_record_bytes(ctx, MIN_RECORDED_ROUNDS) + max(0, spare - receipts)
+    receipts = max(_measure_receipts(site), int(spare * RECEIPTS_SHARE))
+    return estimate_record_bytes(peer, MIN_RECORDED_ROUNDS) + max(0, spare - receipts)
 
 
-def has_room_for_receipts(ctx: Context) -> bool:
-    spare = _count_spare_bytes(ctx)
-    return spare is None or _measure_receipts(ctx) < spare * RECEIPTS_SHARE
+def has_room_for_receipts(peer: PeerState, site: Site) -> bool:
+    spare = _count_spare_bytes(peer, site)
+    return spare is None or _measure_receipts(site) < spare * RECEIPTS_SHARE
 
 
-def _count_spare_bytes(ctx: Context) -> int | None:
-    limit = ctx.site.max_storage_mb
-    return None if limit is None else limit * 1_000_000 - bytes_always_needed(ctx)
+def _count_spare_bytes(peer: PeerState, site: Site) -> int | None:
+    limit = site.max_storage_mb
+    return None if limit is None else limit * 1_000_000 - bytes_always_needed(peer)
 
 
-def _measure_receipts(ctx: Context) -> int:
+def _measure_receipts(site: Site) -> int:
     with suppress(OSError):
-        return (ctx.site.home.path / DOWNLOAD_RECEIPTS_DB_FILE).stat().st_size
+        return (site.home.path / DOWNLOAD_RECEIPTS_DB_FILE).stat().st_size
     return 0

@@ -24,7 +24,8 @@ from swarmp2p.dataplane.network.interface import NetworkStatus, Target
 from swarmp2p.peer import task_reconciler
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.status import status_text
-from swarmp2p.peer.status.connectivity import IsolationMonitor, explain_why_no_member_is_connected
+from swarmp2p.peer.status.connectivity import explain_why_no_member_is_connected
+from swarmp2p.peer.status.wait_log import IsolationMonitor
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from tests.core.builders import T0, address, collecting
 from tests.peer.swarm_support import Average

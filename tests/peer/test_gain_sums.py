@@ -240,7 +240,7 @@ async def test_a_false_part_leaves_the_decision_to_the_votes(tmp_path, monkeypat
 
     def receive_falsified(exchange, author, data):
         comparison = decode_score_comparison(data)
-        if exchange._ctx.view.member(author).index == 2 and comparison.mask_key:
+        if exchange._peer.view.member(author).index == 2 and comparison.mask_key:
             data = encode_score_comparison(falsify(comparison))
         receive(exchange, author, data)
 

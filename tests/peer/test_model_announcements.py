@@ -13,7 +13,6 @@ from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.messages import encode_cbor_list, encode_model_announcement
 from swarmp2p.peer.notices.model_announcements import ModelAnnouncer
-from swarmp2p.peer.state.chain_facts import ChainFacts
 from tests.core import builders
 
 ME, ANN, BOB = MEMBERS = [bytes([number]) * 20 for number in (1, 2, 3)]
@@ -26,19 +25,18 @@ FALSE = encode_model_announcement(5, cid_text(b"f" * 32, 1))
 class Peer:
     """The context and the message delivery of a peer in round 5."""
 
-    def __init__(self):
+    def __init__(self, nursery):
         members = tuple(builders.member(index, address=address) for index, address in enumerate(MEMBERS))
         self.view = replace(builders.collecting(), members=members, round=5, head_round=4, merged_rounds=4)
         self.store = SimpleNamespace(me=ME)
-        self.chain = ChainFacts()
+        self.config = SimpleNamespace(size=1)
         self.contract = Mock()
         self.emit = Mock()
         self.gossip = AsyncMock()
         self.subscribe = AsyncMock()
-        self.announcer = ModelAnnouncer(self, self)
-
-    def cid(self, digest):
-        return cid_text(digest, 1)
+        self.announcer = ModelAnnouncer(
+            self, self, SimpleNamespace(start=nursery.start_soon), self.contract.look, self.emit
+        )
 
     def receive(self, author, data):
         _, is_valid, on_message = self.subscribe.call_args.args
@@ -47,16 +45,14 @@ class Peer:
         return valid
 
     async def see_merge(self, leader):
-        self.chain.leaders_by_round = {5: (leader,)}
         self.view = replace(self.view, round=6, head_round=5, merged_rounds=5, head=MERGED)
-        self.announcer.refresh()
+        self.announcer.refresh({5: (leader,)})
         await wait_all_tasks_blocked()
 
 
 @pytest.fixture
 async def peer(nursery):
-    peer = Peer()
-    peer.jobs = SimpleNamespace(start=nursery.start_soon)
+    peer = Peer(nursery)
     nursery.start_soon(peer.announcer.run)
     await wait_all_tasks_blocked()
     return peer

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from swarmp2p.core.types import StopReason
-from swarmp2p.peer.status.problems import describe_missed_rounds, describe_stall, list_problems
+from swarmp2p.peer.status.problems import describe_missed_rounds, describe_stall
+from swarmp2p.peer.status.snapshot import list_problems
 from swarmp2p.peer.status.wait_report import WaitReport
 from tests.core.builders import T0, a_store, collecting, member, stopped
 

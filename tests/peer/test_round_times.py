@@ -18,8 +18,8 @@ from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.state.hooks import ExtensionHooks
-from swarmp2p.peer.status.codec_advice import CODEC_ADVICE_FILE, CodecAdvisor
-from swarmp2p.peer.status.round_times import RoundTimer, RoundTimes
+from swarmp2p.peer.state.jobs import Jobs
+from swarmp2p.peer.status.round_times import CODEC_ADVICE_FILE, CodecAdvisor, RoundTimer, RoundTimes
 from swarmp2p.peer.status.snapshot import status_to_json
 from swarmp2p.peer.status.status_text import describe_round_seconds
 from tests.peer.swarm_support import Average
@@ -190,6 +190,7 @@ async def advice_for(
     async def run_inline(work):
         return work()
 
+    jobs = Jobs()
     advisor = CodecAdvisor(
         Fake(
             site=Fake(home=Fake(path=home), learner=Fake(capabilities=facts)),
@@ -202,15 +203,14 @@ async def advice_for(
             rule=rule_from_draft(rule),
             models=Fake(schema=lambda: run_inline(lambda: read_schema(home / "model.safetensors"))),
             run_in_thread=run_inline,
+            jobs=jobs,
         )
     )
     caplog.clear()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(advisor.run)
+    async with jobs.open():
         for times in rounds:
             advisor.add(times)
             await trio.testing.wait_all_tasks_blocked()
-        nursery.cancel_scope.cancel()
     return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
 
 

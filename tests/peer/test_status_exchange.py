@@ -171,7 +171,7 @@ def test_a_status_must_come_from_a_member_and_from_about_this_round():
 )
 def test_the_size_of_an_update_is_disclosed_only_for_a_question_about_the_same_model(heard, is_disclosed):
     member = Member()
-    sizes = SizeExchange(member, lambda: frozenset(), trains=True)
+    sizes = SizeExchange(member, trains=True)
     sizes.record(HEAD, (4, 0))
     member.hear(1, MemberStatus(3, size=heard))
     assert sizes.describe() == (UpdateSize(HEAD, (4, 0)) if is_disclosed else None)

@@ -3,13 +3,13 @@
 import re
 import struct
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import cbor2
 
 from swarmp2p.core.best_model import MAX_GAIN, MaskedGain, ScoreComparison
 from swarmp2p.core.capacity import MAX_RATE_CLASS, Capacity, CapacityAnnouncement, PlanAdvice
-from swarmp2p.core.contributions import RoleNotice
+from swarmp2p.core.contributions import RoleNotice, TrainingRole
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.gain_sums import SUMMAND_SIZE
 from swarmp2p.core.member_status import CapacityReport, MemberStatus, UpdateSize
@@ -309,7 +309,16 @@ def _decode_score_number(packed: object, minimum: float) -> float:
     raise MessageRefused("The peer's comparison of validation scores has an invalid number.")
 
 
-_STATED_ROLES = ("trains", "finished", "evaluates", "unchanged", "no_data", "observes", "limited", "few_rows")
+_STATED_ROLES: tuple[TrainingRole, ...] = (
+    "trains",
+    "finished",
+    "evaluates",
+    "unchanged",
+    "no_data",
+    "observes",
+    "limited",
+    "few_rows",
+)
 _BYTE_CODEC = _int_field_codec(255)
 _COUNTER_CODEC = _int_field_codec(2**32 - 1)
 
@@ -370,7 +379,7 @@ def _read_status_part(part: object, round_: int) -> tuple[str, Any]:
         case ["role", role, since, until, weight] if role in _STATED_ROLES:
             until = _ROUND_NUMBER_CODEC.read(until)
             since = _int_field_codec(until, min_value=1).read(since)
-            return "role", RoleNotice(role, since, until, _COUNTER_CODEC.read(weight))
+            return "role", RoleNotice(cast(TrainingRole, role), since, until, _COUNTER_CODEC.read(weight))
         case ["size", base, is_question, *magnitude] if len(magnitude) in (0, 2):
             is_question = _int_field_codec(1, bool).read(is_question)
             norms = (_BYTE_CODEC.read(magnitude[0]), _BYTE_CODEC.read(magnitude[1])) if magnitude else None
@@ -382,8 +391,8 @@ def _read_status_part(part: object, round_: int) -> tuple[str, Any]:
             return "report", CapacityReport(_BYTE_CODEC.read(coordinator), announcement, _COUNTER_CODEC.read(attempt))
         case ["plan", plan_round, followers, poor, hub]:
             bitmaps = _BITMAP_CODEC.read(followers), _BITMAP_CODEC.read(poor)
-            hub = hub - 1 if _int_field_codec(256).read(hub) else None
-            return "advice", PlanAdvice(_ROUND_NUMBER_CODEC.read(plan_round), *bitmaps, hub)
+            number = _int_field_codec(256).read(hub)
+            return "advice", PlanAdvice(_ROUND_NUMBER_CODEC.read(plan_round), *bitmaps, number - 1 if number else None)
     raise MessageRefused("The peer's status has an invalid part.")
 
 

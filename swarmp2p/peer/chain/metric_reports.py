@@ -11,11 +11,13 @@ from typing import Any
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.manifest import METRIC_FIXED_POINT_SCALE
 from swarmp2p.core.contract_events import Reported
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Digest, Phase, ValidationReportFlag
-from swarmp2p.peer.context import Context
+from swarmp2p.peer.state.jobs import Jobs
+from swarmp2p.peer.state.peer_state import PeerState
 
 MAX_MODELS_AWAITING_METRIC_REPORTS = 4
 """The number of recent models for which reports are still collected."""
@@ -26,14 +28,17 @@ _log = logging.getLogger(__name__)
 
 
 class ValidationMetricCollector:
-    """A background task that collects the members' metric reports for the most recent models."""
+    """The collector of the members' metric reports for the most recent models. With `only_votes`, there are none."""
 
-    def __init__(self, context: Context) -> None:
-        self._ctx = context
+    def __init__(self, peer: PeerState, contract: Control, jobs: Jobs, *, only_votes: bool) -> None:
+        self._peer = peer
+        self._contract = contract
+        self._jobs = jobs
+        self._has_reports = not only_votes and hasattr(contract, "reports")  # A custom control layer need not have any.
         self._reports_by_model: dict[Digest, dict[str, float]] = {}
         self._heads: dict[int, Digest] = {}
         """The model from which each round trains. The reports that come with that round's updates refer to it."""
-        self._next_block = context.view.block_number
+        self._next_block = peer.view.block_number
         self._last_read_state = (0, 0)
 
     def for_model(self, model: Digest) -> dict[str, float]:
@@ -44,24 +49,18 @@ class ValidationMetricCollector:
         _drop_oldest_tracked_models(self._reports_by_model)
         return reports
 
-    async def run(self) -> None:
-        """Read the members' new validation metrics from the contract whenever a round is closed to further updates
-        (sealed), until cancelled.
-        """
-        # A custom control layer does not have to implement `reports`.
-        if self._ctx.manifest.only_votes or not hasattr(self._ctx.contract, "reports"):
+    def refresh(self) -> None:
+        """Read the members' new validation metrics from the contract if a round has just been sealed."""
+        if not self._has_reports:
             return
-        async with trio.open_nursery() as nursery:
-            while True:
-                view = self._ctx.view
-                self._heads[view.round] = view.head
-                _drop_oldest_tracked_models(self._heads)
-                # After a swarm has stopped, its last reports arrive one at a time.
-                state = (view.round, view.reported if view.phase is Phase.STOPPED else 0)
-                if view.phase is not Phase.COLLECTING and state != self._last_read_state:
-                    self._last_read_state = state
-                    nursery.start_soon(self._read)
-                await self._ctx.wait_for_new_view()
+        view = self._peer.view
+        self._heads[view.round] = view.head
+        _drop_oldest_tracked_models(self._heads)
+        # After a swarm has stopped, its last reports arrive one at a time.
+        state = (view.round, view.reported if view.phase is Phase.STOPPED else 0)
+        if view.phase is not Phase.COLLECTING and state != self._last_read_state:
+            self._last_read_state = state
+            self._jobs.start(self._read)
 
     async def read_final_reports(self) -> None:
         """Read the validation metrics that members reported for the final model at the end of training."""
@@ -70,9 +69,9 @@ class ValidationMetricCollector:
                 await self._read()
 
     async def _read(self) -> None:
-        last_block = self._ctx.view.block_number
+        last_block = self._peer.view.block_number
         try:
-            records = await self._ctx.contract.reports(self._next_block, last_block)  # type: ignore[attr-defined]
+            records = await self._contract.reports(self._next_block, last_block)  # type: ignore[attr-defined]
         except (SwarmError, LookupError, TypeError, ValueError) as error:
             # Reports are for display only, so a failure is not fatal.
             _log.info("Could not read the members' validation metrics from the blockchain: %r", error)

@@ -32,8 +32,7 @@ from swarmp2p.peer.nested.outer_representative import OuterSwarmRepresentative, 
 from swarmp2p.peer.nested.outer_swarm import Outer, require_nestable_swarms
 from swarmp2p.peer.nested.speaker_state import OuterSwarmModelInfo
 from swarmp2p.peer.options import LearnerAndOpenKeywords, PeerOptions
-from swarmp2p.peer.record.final_model import fetch_final_model
-from swarmp2p.peer.record.merged_models import MergedModels, ModelVersion
+from swarmp2p.peer.record.merged_models import MergedModels, ModelVersion, fetch_final_model
 from swarmp2p.peer.runtime.asyncio_bridge import bridge_for_running_loop, runs_in_peer_thread
 from swarmp2p.peer.runtime.round_stream import CompletedRoundIterator, CompletedRoundStream
 from swarmp2p.peer.swarm_peer import SwarmPeer

@@ -118,6 +118,13 @@ class MessageDelivery:
             ),
         )
 
+    def send_again(self, topic: str, data: bytes, recipients: Iterable[Address]) -> None:
+        """Queue a message for `recipients`, even if they have it. On a custom network, which has only gossip, all get it."""
+        if self._ctx.tls is None:
+            self.send_transient(topic, data)
+        else:
+            self.send_direct(topic, data, recipients)
+
     async def gossip(self, topic: str, data: bytes) -> None:
         """Publish a message on the gossip mesh only."""
         await self._ctx.host.publish(self._gossip_topic(topic), data)

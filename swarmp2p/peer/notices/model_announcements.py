@@ -3,6 +3,7 @@
 An announcement is an untrusted hint. It makes a peer poll the chain, and is reported only once the contract confirms it.
 """
 
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import trio
@@ -10,9 +11,11 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.types import NO_ADDRESS, Address, Phase
+from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.messages import decode_model_announcement, encode_model_announcement
-from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
+from swarmp2p.peer.state.jobs import Jobs
+from swarmp2p.peer.state.peer_state import PeerState
 
 MERGED_MODELS_TOPIC = "models"
 MAX_TRACKED_MODELS = 64
@@ -30,12 +33,25 @@ class _MergedModel:
 
 
 class ModelAnnouncer:
-    """The service that gossips the CID of each merged model, and polls the chain when another member does."""
+    """The service that gossips the CID of each merged model, and polls the chain when another member does.
 
-    def __init__(self, context: Context, delivery: MessageDelivery) -> None:
-        self._ctx = context
+    `emit` sends an event to the application.
+    """
+
+    def __init__(
+        self,
+        peer: PeerState,
+        delivery: MessageDelivery,
+        jobs: Jobs,
+        poll_chain: Callable[[], None],
+        emit: Callable[..., None],
+    ) -> None:
+        self._peer = peer
+        self._jobs = jobs
+        self._poll_chain = poll_chain
+        self._emit = emit
         self._delivery = delivery
-        self._merged_rounds = context.view.merged_rounds
+        self._merged_rounds = peer.view.merged_rounds
         self._models: dict[int, _MergedModel] = {}
         self._unconfirmed: dict[Address, tuple[int, str]] = {}
         """Each author's latest announcement that was ahead of this peer's view of the chain."""
@@ -45,12 +61,14 @@ class ModelAnnouncer:
         """Receive announcements until cancelled."""
         await self._delivery.subscribe(MERGED_MODELS_TOPIC, self._is_valid, self._on_announcement)
 
-    def refresh(self) -> None:
+    def refresh(self, leaders_by_round: Mapping[int, Sequence[Address]]) -> None:
         """Take this member's turn to announce the head, if that has just been merged."""
-        ctx = self._ctx
-        view = ctx.view
+        peer = self._peer
+        view = peer.view
         if view.merged_rounds > self._merged_rounds:
-            ctx.jobs.start(self._announce, view.head_round, self._track(view.head_round, ctx.cid(view.head)))
+            leader = (leaders_by_round.get(view.head_round) or (NO_ADDRESS,))[0]
+            model = self._track(view.head_round, cid_text(view.head, peer.config.size))
+            self._jobs.start(self._announce, view.head_round, model, leader)
         self._merged_rounds = view.merged_rounds
 
     def _track(self, round_: int, cid: str) -> _MergedModel:
@@ -61,15 +79,14 @@ class ModelAnnouncer:
             self._confirm(author, *announcement)
         return model
 
-    async def _announce(self, round_: int, model: _MergedModel) -> None:
+    async def _announce(self, round_: int, model: _MergedModel, leader: Address) -> None:
         """Announce a model unless another member does so first. The leader may have crashed, or be a minimal client."""
-        ctx = self._ctx
-        leader = (ctx.chain.leaders_by_round.get(round_) or (NO_ADDRESS,))[0]
-        line = [leader, *(member.address for member in ctx.view.members if member.address != leader)]
-        if ctx.store.me not in line:
+        peer = self._peer
+        line = [leader, *(member.address for member in peer.view.members if member.address != leader)]
+        if peer.store.me not in line:
             return
-        turn = line.index(ctx.store.me)
-        if ctx.view.phase is Phase.STOPPED and turn < FINAL_MODEL_ANNOUNCERS:
+        turn = line.index(peer.store.me)
+        if peer.view.phase is Phase.STOPPED and turn < FINAL_MODEL_ANNOUNCERS:
             turn = 0
         with trio.move_on_after(turn * timeouts.adapt(timeouts.MESSAGE)):
             await model.settled.wait()
@@ -81,7 +98,7 @@ class ModelAnnouncer:
             round_, cid = decode_model_announcement(data)
         except MessageRefused:
             return False
-        view = self._ctx.view
+        view = self._peer.view
         model = self._models.get(round_)
         return view.member(author) is not None and (round_ >= view.head_round if model is None else model.cid == cid)
 
@@ -91,13 +108,13 @@ class ModelAnnouncer:
             self._confirm(author, round_, cid)
             return
         self._unconfirmed[author] = (round_, cid)
-        own_round = self._ctx.view.round
+        own_round = self._peer.view.round
         if round_ >= own_round and self._polled_in_round.get(author) != own_round:
             self._polled_in_round[author] = own_round
-            self._ctx.contract.look()
+            self._poll_chain()
 
     def _confirm(self, author: Address, round_: int, cid: str) -> None:
         model = self._models.get(round_)
         if model is not None and model.cid == cid and not model.settled.is_set():
             model.settled.set()
-            self._ctx.emit("announced", round_, cid=cid, author=f"0x{author.hex()}")
+            self._emit("announced", round_, cid=cid, author=f"0x{author.hex()}")

@@ -1,7 +1,6 @@
 """The observation of which members are online and working, from which `core.presence` and `core.pacing` decide."""
 
 import math
-from collections.abc import Callable
 
 from swarmp2p import timeouts
 from swarmp2p.core.facts import Connections
@@ -9,7 +8,7 @@ from swarmp2p.core.pacing import working_members
 from swarmp2p.core.presence import OFFLINE_AFTER
 from swarmp2p.core.progress import BUSY_PHASES, WorkPhase
 from swarmp2p.core.types import Address
-from swarmp2p.peer.state.peer_state import PeerState, record_fact
+from swarmp2p.peer.state.peer_state import ObservablePeer, record_fact
 
 MIN_CHECK_INTERVAL = OFFLINE_AFTER / 8
 """Seconds between two checks, however often the peer decides. A check takes time in proportion to the swarm's size."""
@@ -21,9 +20,8 @@ WAITING_CHECK_INTERVAL = 1.0
 class PresenceMonitor:
     """The observer of what changes without any event: a connection ends, or a report of work expires."""
 
-    def __init__(self, peer: PeerState, reachable_members: Callable[[], frozenset[Address]]) -> None:
+    def __init__(self, peer: ObservablePeer) -> None:
         self._peer = peer
-        self._reachable_members = reachable_members
         self._checked_at = -math.inf
         self._working = 0
 
@@ -34,7 +32,7 @@ class PresenceMonitor:
         patience = timeouts.adapt(OFFLINE_AFTER)
         if now >= self._checked_at + MIN_CHECK_INTERVAL:
             self._checked_at = now
-            record_fact(self._peer, Connections(self._reachable_members(), patience, revoked))
+            record_fact(self._peer, Connections(self._peer.reachable_members(), patience, revoked))
         if store.unseen and store.submission is not None:  # The submission may wait only for a first connection.
             return MIN_CHECK_INTERVAL
         lost_at = (since for address, since in store.missing_since.items() if address not in store.offline)

@@ -8,8 +8,10 @@ with its masked gain.
 
 import logging
 import math
+from collections.abc import Callable
 
 from swarmp2p import timeouts
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.best_model import ScoreComparison, VotingRule, find_outlier
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.facts import ScoreFrom
@@ -24,10 +26,9 @@ from swarmp2p.core.progress import SCORE_TIMEOUT
 from swarmp2p.core.types import Address, ValidationReportFlag
 from swarmp2p.core.wait_reasons import WaitReason
 from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_score_comparison
-from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.gain_masking import GainMasker
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
-from swarmp2p.peer.state.peer_state import record_fact
+from swarmp2p.peer.state.peer_state import PeerState, record_fact
 from swarmp2p.peer.status.score_warnings import describe_outlier
 
 _log = logging.getLogger(__name__)
@@ -38,18 +39,34 @@ RESEND_INTERVAL = 1.0
 
 
 class ScoreExchange:
-    """The service that shares this member's comparisons with the best model, and collects those of the others."""
+    """The service that shares this member's comparisons with the best model, and collects those of the others.
 
-    def __init__(self, context: Context, delivery: MessageDelivery) -> None:
-        self._ctx = context
+    Args:
+        peer: The peer's state.
+        delivery: The message delivery.
+        terms: The swarm's terms.
+        is_strict: Whether the strict rule chooses the best model.
+        keeps_gain: Returns whether this member's gain must stay out of any sum.
+    """
+
+    def __init__(
+        self,
+        peer: PeerState,
+        delivery: MessageDelivery,
+        terms: Manifest,
+        *,
+        is_strict: bool,
+        keeps_gain: Callable[[], bool],
+    ) -> None:
+        self._peer = peer
+        self._metric = terms.metric
+        self._keeps_gain = keeps_gain
         self._delivery = delivery
         self._last_sent: ScoreComparison | None = None
         self._resent_at = -math.inf
         self._has_warned = False
-        terms = context.manifest
-        is_strict = context.was_founded_strict or not context.rule.OF_THE_MEAN
-        self._rule = VotingRule(context.config.f, is_strict, terms.only_votes, terms.asks_for_sums)
-        self._masker = GainMasker(terms.initial_members, context.config.f)
+        self._rule = VotingRule(peer.config.f, is_strict, terms.only_votes, terms.asks_for_sums)
+        self._masker = GainMasker(terms.initial_members, peer.config.f)
         self._answered_at: dict[Address, float] = {}
 
     async def run(self) -> None:
@@ -61,15 +78,15 @@ class ScoreExchange:
             comparison = decode_score_comparison(data)
         except MessageRefused:
             return False
-        return self._ctx.view.member(author) is not None and is_current_comparison(self._ctx.view, comparison)
+        return self._peer.view.member(author) is not None and is_current_comparison(self._peer.view, comparison)
 
     def _on_comparison(self, author: Address, data: bytes) -> None:
-        store = self._ctx.store
+        store = self._peer.store
         if author == store.me:
             return
         comparison = self._rule.limit(decode_score_comparison(data))
         known = store.comparisons.get(author)
-        record_fact(self._ctx, ScoreFrom(author, comparison))
+        record_fact(self._peer, ScoreFrom(author, comparison))
         self._send_news()
         if store.comparisons[author] == known:
             self._answer(author, comparison)
@@ -77,7 +94,7 @@ class ScoreExchange:
     def _answer(self, member: Address, repeated: ScoreComparison) -> None:
         """Send this member's comparison again to one that is waiting, and may have restarted since it got it."""
         own = self._last_sent
-        now = self._ctx.monotonic_time()
+        now = self._peer.monotonic_time()
         is_due = now >= self._answered_at.get(member, -math.inf) + timeouts.adapt(2 * RESEND_INTERVAL)
         if own is not None and own.round == repeated.round and is_due:  # The pause also ends an exchange of answers.
             self._answered_at[member] = now
@@ -88,8 +105,8 @@ class ScoreExchange:
 
         `is_repeated` says that an earlier run has scored the head, and so may have contributed to a sum.
         """
-        view = self._ctx.view
-        store = self._ctx.store
+        view = self._peer.view
+        store = self._peer.store
         mask_key = self._masker.offer(gain if self._may_contribute() and not is_repeated else None)
         own = ScoreComparison(view.head_round, view.best_round, gain, max(1, store.weight), loss, mask_key)
         disclosed = self._rule.disclose(own, is_record=is_record)
@@ -99,22 +116,18 @@ class ScoreExchange:
 
     def _may_contribute(self) -> bool:
         """Return whether this member's gain may enter a sum. An inherited model may have had one in its own contract."""
-        ctx = self._ctx
-        site = ctx.site
-        has_budget = site.learner.capabilities.privacy_budget is not None
-        keeps_gain = site.disclosure.only_votes or has_budget or ctx.extensions.owns_weights
-        return self._rule.sums_gains and not keeps_gain and ctx.view.head_round > 0
+        return self._rule.sums_gains and not self._keeps_gain() and self._peer.view.head_round > 0
 
     def _send_news(self) -> None:
-        store = self._ctx.store
-        self._masker.contribute(self._ctx.view, store)
+        store = self._peer.store
+        self._masker.contribute(self._peer.view, store)
         if store.comparisons.get(store.me) != self._last_sent:
             self._send()
 
     def _send(self) -> None:
-        ctx = self._ctx
-        own = ctx.store.comparisons.get(ctx.store.me)
-        if own is not None and should_send_comparison(ctx.view, ctx.store, ctx.config, self._last_sent):
+        peer = self._peer
+        own = peer.store.comparisons.get(peer.store.me)
+        if own is not None and should_send_comparison(peer.view, peer.store, peer.config, self._last_sent):
             self._last_sent = own
             self._delivery.send(SCORES_TOPIC, encode_score_comparison(own))
 
@@ -122,10 +135,10 @@ class ScoreExchange:
         """Send this member's comparison again if its vote has been waiting for those of the others."""
         if self._rule.sums_gains:  # The last member that a sum was waiting for may have gone.
             self._send_news()
-        pending = self._ctx.store.submission
+        pending = self._peer.store.submission
         if pending is None or pending.hold is None or pending.hold.reason is not WaitReason.SCORES:
             return
-        now = self._ctx.monotonic_time()
+        now = self._peer.monotonic_time()
         if now >= max(self._resent_at, pending.held_since[WaitReason.SCORES]) + timeouts.adapt(RESEND_INTERVAL):
             self._resent_at = now
             self._send()
@@ -133,25 +146,21 @@ class ScoreExchange:
 
     def _ask_again(self, members: list[Address]) -> None:
         """Repeat this member's comparison to those whose message it may have missed, so that they answer."""
-        store = self._ctx.store
-        summands = awaited_summands(self._ctx.view, store)
+        store = self._peer.store
+        summands = awaited_summands(self._peer.view, store)
         unheard = [member for member in members if member not in store.comparisons or member in summands]
         if unheard and (own := store.comparisons.get(store.me)) is not None:
             self._send_again(own, unheard)
 
     def _send_again(self, comparison: ScoreComparison, members: list[Address]) -> None:
-        data = encode_score_comparison(comparison)
-        if self._ctx.tls is None:  # A custom network has only gossip.
-            self._delivery.send_transient(SCORES_TOPIC, data)
-        else:
-            self._delivery.send_direct(SCORES_TOPIC, data, members)
+        self._delivery.send_again(SCORES_TOPIC, encode_score_comparison(comparison), members)
 
     def vote(self, flags: ValidationReportFlag) -> ValidationReportFlag:
         """Return the `flags` of this member's report with its vote, from the comparisons that have arrived."""
-        ctx = self._ctx
-        if not ctx.store.needs_scores:
+        peer = self._peer
+        if not peer.store.needs_scores:
             return flags
-        if not self._has_warned and find_outlier(usable_comparisons(ctx.view, ctx.store)) == ctx.store.me:
+        if not self._has_warned and find_outlier(usable_comparisons(peer.view, peer.store)) == peer.store.me:
             self._has_warned = True
-            _log.warning("%s", describe_outlier("this member's validation data", ctx.manifest.metric))
-        return cast_vote(ctx.view, ctx.store, self._rule, flags)
+            _log.warning("%s", describe_outlier("this member's validation data", self._metric))
+        return cast_vote(peer.view, peer.store, self._rule, flags)

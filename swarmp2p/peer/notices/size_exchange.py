@@ -6,7 +6,6 @@ updates are merged in the same round. While all updates are ordinary, nobody sen
 A member that holds its update back has already answered, so no two members wait for each other.
 """
 
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -19,7 +18,7 @@ from swarmp2p.core.member_status import UpdateSize
 from swarmp2p.core.pacing import ready_members, working_members
 from swarmp2p.core.types import Address, Bitmap, Digest, bitmap_of
 from swarmp2p.ml.update_guard import UpdateMagnitude
-from swarmp2p.peer.state.peer_state import PeerState
+from swarmp2p.peer.state.peer_state import ObservablePeer
 
 ANSWER_TIMEOUT = 5.0
 """Seconds to wait for a member that is not working on its update."""
@@ -37,9 +36,8 @@ class OtherUpdates(NamedTuple):
 class SizeExchange:
     """The source of `MemberStatus.size`. `trains` is False for a member without a learner."""
 
-    def __init__(self, peer: PeerState, reachable_members: Callable[[], frozenset[Address]], *, trains: bool) -> None:
+    def __init__(self, peer: ObservablePeer, *, trains: bool) -> None:
         self._peer = peer
-        self._list_reachable = reachable_members
         self._trains = trains
         self._own: UpdateSize | None = None
         self._is_asking = False
@@ -63,17 +61,17 @@ class SizeExchange:
             return UpdateSize(peer.view.head if peer.view.head in bases else bases[0], own and own.magnitude)
         return own if own is not None and own.base in bases else None
 
-    async def ask(self, wait_for_change: Callable[[], Awaitable[None]]) -> OtherUpdates:
+    async def ask(self) -> OtherUpdates:
         """Wait for the magnitudes of the others' updates from the same model as the recorded one."""
         assert self._own is not None
         self._is_asking = True
         self._peer.notify_change()
         try:
-            return await self._wait_for_answers(self._own.base, wait_for_change)
+            return await self._wait_for_answers(self._own.base)
         finally:
             self._is_asking = False
 
-    async def _wait_for_answers(self, base: Digest, wait_for_change: Callable[[], Awaitable[None]]) -> OtherUpdates:
+    async def _wait_for_answers(self, base: Digest) -> OtherUpdates:
         peer = self._peer
         started_at = last_progress_at = peer.monotonic_time()
         answers: dict[Address, tuple[int, int] | None] = {}
@@ -91,7 +89,7 @@ class SizeExchange:
                 magnitudes = [UpdateMagnitude(*each) for each in answers.values() if each is not None]
                 return OtherUpdates(magnitudes, is_alone=not (magnitudes or silent))
             with trio.move_on_after(CHECK_INTERVAL):
-                await wait_for_change()
+                await peer.wait_for_change()
 
     def _other_trainers(self) -> list[Member]:
         peer = self._peer
@@ -111,7 +109,7 @@ class SizeExchange:
         return 0 if me is None else 1 << me.index
 
     def _reachable_members(self) -> Bitmap:
-        reachable = self._list_reachable()
+        reachable = self._peer.reachable_members()
         return bitmap_of(member.index for member in self._peer.view.members if member.address in reachable)
 
     def _find_working_members(self, started_at: float, now: float) -> Bitmap:

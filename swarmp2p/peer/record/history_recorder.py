@@ -218,7 +218,7 @@ class HistoryRecorder:
         # The events that decide on an earlier contract's best model are at the start of the history.
         if self._must_be_whole or ctx.experiment.earlier.depends_on_events(target):
             return False
-        space = bytes_for_record(ctx)
+        space = bytes_for_record(ctx, ctx.site)
         if self._has_lost_record or (space is not None and estimate_record_bytes(ctx, missing_rounds) > space):
             return True
         me = target.member(ctx.store.me)
@@ -239,7 +239,7 @@ class HistoryRecorder:
 
     async def _keep_within_limit(self, writer: RecordWriter) -> None:
         ctx = self._ctx
-        space = bytes_for_record(ctx)
+        space = bytes_for_record(ctx, ctx.site)
         if space is None or writer.size <= space * FULL_SHARE or self._must_be_whole:
             return
         path = record_path(ctx.site.home.path, ctx.manifest)

@@ -133,7 +133,7 @@ class TransferReceiptExchange:
 
     async def _write(self, store: TransferReceiptStore, receipts: Sequence[SignedTransferReceipt]) -> None:
         """Store receipts. If the disk is full, these receipts are lost, but later ones are still attempted."""
-        if not has_room_for_receipts(self._ctx):
+        if not has_room_for_receipts(self._ctx, self._ctx.site):
             return
         try:
             await trio.to_thread.run_sync(store.add_all, receipts)

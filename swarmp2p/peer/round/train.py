@@ -22,7 +22,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.notices.size_exchange import SizeExchange
 from swarmp2p.peer.round.apply import DuringMergeTrainer
-from swarmp2p.peer.round.ended_loops import ForgettingCheck
+from swarmp2p.peer.round.ended_loops import ForgettingCheck, has_end
 from swarmp2p.peer.round.few_rows import FewRowsCheck
 from swarmp2p.peer.round.interval import TrainingIntervalPlanner
 from swarmp2p.peer.round.line import ModelLine
@@ -64,7 +64,9 @@ class LocalUpdateTrainer:
         self._line = line
         self._cut_count = 0
         self._forgetting = ForgettingCheck(maximize=context.manifest.metric.maximize)
-        self._few_rows = FewRowsCheck(context)
+        self._few_rows = FewRowsCheck(
+            context, context.site, has_end=has_end(context.manifest), is_masked=context.rule.wire.masked
+        )
         self._checked_roster: Roster | None = None
 
     async def train(self, action: Train) -> None:
@@ -216,6 +218,16 @@ class LocalUpdateTrainer:
     async def _write_and_publish(self, base: Digest, round_: int, batches: int, weight: int) -> None:
         """Turn the learner's weights, which are the result of `batches` batches from `base`, into this member's update."""
         ctx = self._ctx
+        size_check = UpdateSizeCheck(
+            ctx.site.learner,
+            ctx.content,
+            ctx.manifest.metric,
+            self._line.state.guard,
+            self._sizes,
+            base,
+            may_limit=ctx.settings.limit_updates is not False,
+            on_oversized=lambda update: ctx.oversized_updates.record(ctx.training_round(round_), update),
+        )
         writer = UpdateWriter(
             site=ctx.site,
             content=ctx.content,
@@ -223,7 +235,7 @@ class LocalUpdateTrainer:
             unchanged_training=ctx.unchanged_training,
             line=self._line,
             overlap_trainer=self._overlap_trainer,
-            size_check=UpdateSizeCheck(ctx, self._line.state.guard, self._sizes, base, round_),
+            size_check=size_check,
             base=base,
             round=round_,
             has_trained=batches > 0,
@@ -258,7 +270,7 @@ class LocalUpdateTrainer:
 
     async def _release(self, held: HeldUpdate, writer: UpdateWriter, scratch: ScratchFiles) -> WrittenUpdate:
         """Compare an unusually large update with the other members', and write it, scaled down if necessary."""
-        others = await self._sizes.ask(self._ctx.wait_for_change)
+        others = await self._sizes.ask()
 
         def finish(learner: Learner) -> WrittenUpdate:
             try:

@@ -6,6 +6,7 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.facts import Fact, step
 from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.types import Address
 
 
 class PeerState(Protocol):
@@ -23,6 +24,14 @@ class PeerState(Protocol):
 
     def notify_change(self) -> None:
         """Signal that the peer's state has changed, so that `decide_peer_actions` must run again."""
+
+
+class ObservablePeer(PeerState, Protocol):
+    """A peer whose state can be changed and awaited."""
+
+    def reachable_members(self) -> frozenset[Address]: ...
+
+    async def wait_for_change(self) -> None: ...
 
 
 def record_fact(peer: PeerState, fact: Fact) -> None:

@@ -18,7 +18,6 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Protocol
 
 import trio
 
@@ -32,7 +31,7 @@ from swarmp2p.dataplane.content.exchange.delta import DeltaEncodingBaseFile
 from swarmp2p.dataplane.content.interface import StoreWithOptionalMethods
 from swarmp2p.ml.merge.genesis import initial_model_file
 from swarmp2p.ml.merge.rule import Rule
-from swarmp2p.peer.state.peer_state import PeerState
+from swarmp2p.peer.state.peer_state import ObservablePeer
 
 _log = logging.getLogger(__name__)
 
@@ -41,14 +40,6 @@ INITIAL_RETRY_DELAY, MAX_RETRY_DELAY = 0.25, 30.0
 SOURCE_TIMEOUT = 15.0
 """Seconds from a model's first failed download for which a caller that cannot wait indefinitely expects a source."""
 MAX_REMEMBERED_FAILURES = 16
-
-
-class ObservablePeer(PeerState, Protocol):
-    """A peer whose state can be changed and awaited."""
-
-    def reachable_members(self) -> frozenset[Address]: ...
-
-    async def wait_for_change(self) -> None: ...
 
 
 class StoredModels:

@@ -3,7 +3,6 @@
 All user-facing reports of this problem use the texts from this module.
 """
 
-import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
@@ -11,18 +10,12 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
-from swarmp2p.common.durations import format_duration
 from swarmp2p.common.http_proxies import TLS_INTERCEPTED_MESSAGE, find_proxy_error_hint_template
 from swarmp2p.common.urls import redact_url
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.interface import NetworkStatus, Target
-from swarmp2p.peer.context import Context
-from swarmp2p.peer.status.round_log import replace_addresses
-from swarmp2p.peer.status.status_text import LogReminderSchedule
-
-_log = logging.getLogger(__name__)
 
 MAX_ITEMS_LISTED_PER_MESSAGE = 3
 """The number of members or ports that a message lists. Further ones are only counted."""
@@ -101,41 +94,6 @@ _LOST_CONNECTIONS_HINT = (
     "This peer was connected earlier. If all members became unreachable at once, check this machine's network "
     "connection."
 )
-
-
-class IsolationMonitor:
-    """A monitor that warns, at growing intervals, once no other member has been reachable for a while."""
-
-    def __init__(self, context: Context) -> None:
-        self.reasons: tuple[str, ...] = ()
-        """The result of `explain_why_no_member_is_connected`, or an empty tuple if a member is connected or was a
-        moment ago.
-        """
-        self._ctx = context
-        self._reminder = LogReminderSchedule()
-        self._was_connected = False
-        """Whether any member has been connected so far."""
-
-    def check(self, now: float) -> bool:
-        """Check the connections at the trio time `now`, log a warning if one is due, and return whether isolated."""
-        ctx = self._ctx
-        reasons: tuple[str, ...] = ()
-        if ctx.experiment.left_behind:  # That is why the others refuse it, and the member has already warned of it.
-            self.reasons = (ctx.experiment.left_behind,)
-            self._reminder.check(None, now)
-            return True
-        if ctx.host.connected():
-            self._was_connected = True
-        else:
-            reasons = explain_why_no_member_is_connected(
-                ctx.host.status(), ctx.view, ctx.store.me, ctx.clock(), earlier=self._was_connected
-            )
-        elapsed = self._reminder.check(bool(reasons) or None, now)
-        self.reasons = reasons if self.reasons or elapsed is not None else ()
-        if elapsed is not None:
-            text = replace_addresses(" ".join(reasons), ctx.name_of)
-            _log.warning("%s (still trying to connect to other members after %s)", text, format_duration(elapsed))
-        return bool(self.reasons)
 
 
 def explain_why_no_member_is_connected(

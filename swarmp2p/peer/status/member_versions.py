@@ -1,21 +1,19 @@
 """The swarmp2p versions of the connected members, which `swarmp2p status` and `swarmp2p check` show."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
+from swarmp2p.core.types import Address
 from swarmp2p.core.version import VERSION
-
-if TYPE_CHECKING:
-    from swarmp2p.peer.context import Context
+from swarmp2p.dataplane.network.interface import Host, Release
 
 MAX_MEMBERS_NAMED = 3
 
 
-def list_versions(ctx: "Context") -> dict[str, str]:
+def list_versions(host: Host, releases: Mapping[Address, Release]) -> dict[str, str]:
     """Return the known versions by hexadecimal address, including this node's."""
-    connected = ctx.host.connected()
-    versions = {member: release.version for member, release in ctx.releases().items() if member in connected}
-    versions[ctx.host.address] = VERSION
+    connected = host.connected()
+    versions = {member: release.version for member, release in releases.items() if member in connected}
+    versions[host.address] = VERSION
     return {f"0x{member.hex()}": version for member, version in sorted(versions.items())}
 
 

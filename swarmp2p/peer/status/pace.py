@@ -1,14 +1,14 @@
 """The member that sets a swarm's pace, and the phase in which it spends its time, from the members' own notices."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from swarmp2p.common.durations import format_duration
 from swarmp2p.core.pacing import is_overdue, ready_members, working_members
 from swarmp2p.core.progress import BUSY_PHASES, WorkPhase
 from swarmp2p.core.types import Address, Phase
-from swarmp2p.peer.context import Context
+from swarmp2p.peer.state.peer_state import PeerState
 from swarmp2p.peer.status.status_text import describe_pace_setter
 from swarmp2p.peer.status.work_timer import WorkTimer
 
@@ -20,18 +20,18 @@ MIN_UNUSUAL_WAIT = 600.0
 _log = logging.getLogger(__name__)
 
 
-def phases_of_members(ctx: Context) -> dict[Address, WorkPhase]:
+def phases_of_members(peer: PeerState) -> dict[Address, WorkPhase]:
     """Return what each member does for the current round, as far as this peer knows."""
-    view = ctx.view
-    working = working_members(view, ctx.store, ctx.monotonic_time())
-    ready = ready_members(view, ctx.store) if view.phase is Phase.COLLECTING else 0
+    view = peer.view
+    working = working_members(view, peer.store, peer.monotonic_time())
+    ready = ready_members(view, peer.store) if view.phase is Phase.COLLECTING else 0
     phases = {}
     for member in view.members:
-        notice = ctx.store.wait.notices.get(member.address)
+        notice = peer.store.wait.notices.get(member.address)
         if ready >> member.index & 1:
             phases[member.address] = WorkPhase.READY
-        elif member.address == ctx.store.me and ctx.store.wait.limit and ctx.store.wait.own_phase in BUSY_PHASES:
-            phases[member.address] = ctx.store.wait.own_phase
+        elif member.address == peer.store.me and peer.store.wait.limit and peer.store.wait.own_phase in BUSY_PHASES:
+            phases[member.address] = peer.store.wait.own_phase
         elif working >> member.index & 1 and notice and notice.round == view.round and notice.phase in BUSY_PHASES:
             phases[member.address] = notice.phase
     return phases
@@ -40,8 +40,10 @@ def phases_of_members(ctx: Context) -> dict[Address, WorkPhase]:
 class PaceMonitor:
     """An observer that names the slowest member of each round, and warns about one that has used up the limit."""
 
-    def __init__(self, context: Context, timer: WorkTimer) -> None:
-        self._ctx = context
+    def __init__(self, peer: PeerState, timer: WorkTimer, name_of: Callable[[Address], str], *, trains: bool) -> None:
+        self._peer = peer
+        self._name_of = name_of
+        self._trains = trains
         self._timer = timer
         self._round = 0
         self._seconds: dict[Address, Mapping[WorkPhase, int]] = {}
@@ -53,28 +55,28 @@ class PaceMonitor:
 
     def update(self) -> None:
         """Take note of the latest notices, and of the end of a round."""
-        ctx = self._ctx
-        if not ctx.store.wait.limit:
+        peer = self._peer
+        if not peer.store.wait.limit:
             return
-        if self._round != ctx.view.round or ctx.view.phase is Phase.STOPPED:
+        if self._round != peer.view.round or peer.view.phase is Phase.STOPPED:
             self._finish_round()
-        if ctx.view.phase is not Phase.STOPPED and not ctx.view.closed:
-            notices = ctx.store.wait.notices.items()
+        if peer.view.phase is not Phase.STOPPED and not peer.view.closed:
+            notices = peer.store.wait.notices.items()
             self._seconds |= {author: notice.seconds for author, notice in notices if notice.round == self._round}
-            if ctx.site.trains:
-                self._seconds[ctx.store.me] = self._timer.seconds
+            if self._trains:
+                self._seconds[peer.store.me] = self._timer.seconds
         self._warn_of_overdue_members()
 
     def is_wait_usual(self) -> bool:
         """Return whether the current round has not taken much longer than earlier ones."""
-        waited = self._ctx.monotonic_time() - self._timer.stage_started_at
+        waited = self._peer.monotonic_time() - self._timer.stage_started_at
         return waited < max(MIN_UNUSUAL_WAIT, 2 * self._longest_work)
 
     def _finish_round(self) -> None:
-        ctx = self._ctx
-        submitters = {member.address for member in ctx.view.members if member.last_round >= self._round}
+        peer = self._peer
+        submitters = {member.address for member in peer.view.members if member.last_round >= self._round}
         times = {address: seconds for address, seconds in self._seconds.items() if address in submitters}
-        self._round = ctx.view.round
+        self._round = peer.view.round
         self._seconds = {}
         if not times:
             return
@@ -86,20 +88,20 @@ class PaceMonitor:
             seconds = {phase.name.lower(): value for phase, value in times[slowest].items()}
             self.pace_setter = {
                 "address": f"0x{slowest.hex()}",
-                "name": ctx.name_of(slowest),
+                "name": self._name_of(slowest),
                 "phase": max(seconds, key=seconds.__getitem__),
                 "seconds": seconds,
             }
             _log.info("%s", describe_pace_setter(self.pace_setter))
 
     def _warn_of_overdue_members(self) -> None:
-        ctx = self._ctx
-        now = ctx.monotonic_time()
-        overdue = {member.address for member in ctx.view.members if is_overdue(ctx.store, member, now)}
+        peer = self._peer
+        now = peer.monotonic_time()
+        overdue = {member.address for member in peer.view.members if is_overdue(peer.store, member, now)}
         for address in overdue - self._overdue:
             _log.warning(
                 "This member has waited %s for %s, and now continues without it. Ask its operator to check and restart it",
-                format_duration(ctx.store.wait.limit),
-                ctx.name_of(address),
+                format_duration(peer.store.wait.limit),
+                self._name_of(address),
             )
         self._overdue = overdue

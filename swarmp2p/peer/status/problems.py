@@ -1,18 +1,14 @@
-"""The one answer to the question whether a running peer really takes part.
+"""The rules for when missed or slow rounds are a problem.
 
-The peer writes it to its status file, from which `swarmp2p health`, the dashboard and the metrics read it. Waiting is no
-problem while it is expected: for members to join, during a pause, or for a round of the usual length.
+The peer writes its problems to its status file, from which `swarmp2p health`, the dashboard and the metrics read them.
+Waiting is no problem while it is expected: for members to join, during a pause, or for a round of the usual length.
 """
 
 from swarmp2p.common.durations import format_duration
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.round_rules import count_consecutive_missed_rounds
-from swarmp2p.core.types import Phase, StopReason
 from swarmp2p.core.wait_reasons import WaitReason
-from swarmp2p.peer.context import Context
-from swarmp2p.peer.events import Status
-from swarmp2p.peer.status.round_log import membership_expiry_message, replace_addresses
 from swarmp2p.peer.status.wait_report import WaitReport
 
 MAX_MISSED_ROUNDS = 2
@@ -24,31 +20,6 @@ MIN_STALL_TIME, STALL_FACTOR = 7200.0, 5
 FIRST_STALL_TIME = 86400.0
 """Seconds after which a round is stalled if the peer has timed none yet."""
 _SEE_LOG = "The peer's log says why."
-
-
-def list_problems(ctx: Context, status: Status, wait: WaitReport | None) -> list[str]:
-    """Return a message for each reason why a peer does not take part. A cause hides its consequences."""
-    view = ctx.view
-    now = ctx.clock()
-    if ctx.experiment.left_behind:
-        return [ctx.experiment.left_behind]
-    if view.phase is Phase.STOPPED:
-        is_abandoned = view.stop_reason is StopReason.ABANDONED
-        return ["The swarm was stopped because no round had completed for too long."] if is_abandoned else []
-    cause = (
-        (ctx.chain.error and f"This peer cannot read the blockchain. {ctx.chain.error}")
-        or membership_expiry_message(view.member(ctx.store.me), now)
-        or ctx.experiment.describe_approval_limit()
-        or " ".join(status.diagnosis)
-    )
-    if cause:
-        return [replace_addresses(cause, ctx.name_of)]
-    last_round = None if status.round_seconds is None else sum(status.round_seconds.values())
-    problems = [
-        describe_missed_rounds(view, ctx.store, status.last_error) if ctx.site.trains else "",
-        describe_stall(view, ctx.store, wait, last_round, now),
-    ]
-    return [*filter(None, problems)]
 
 
 def describe_missed_rounds(view: View, store: LocalState, error: str | None) -> str:

@@ -17,15 +17,15 @@ from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.messages import Attestation, Claim
 from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.round_rules import best_model, count_awaited_members
-from swarmp2p.core.types import Address, Phase, iter_bits
+from swarmp2p.core.types import Address, Phase, StopReason, iter_bits
 from swarmp2p.core.wait_reasons import WaitReason
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Status
 from swarmp2p.peer.status.member_versions import list_versions
 from swarmp2p.peer.status.pace import phases_of_members
-from swarmp2p.peer.status.problems import list_problems
-from swarmp2p.peer.status.round_log import membership_expiry_message
+from swarmp2p.peer.status.problems import describe_missed_rounds, describe_stall
+from swarmp2p.peer.status.round_log import membership_expiry_message, replace_addresses
 from swarmp2p.peer.status.round_times import RoundTimes
 from swarmp2p.peer.status.status_file import (
     STATUS_FILE_HEARTBEAT_INTERVAL,
@@ -129,6 +129,31 @@ def _describe_lack_of_mergers(ctx: Context, wait: WaitReport | None) -> str | No
     return f"Round {ctx.summarize().current_round} is waiting for {wait.text}. {wait.hint}"
 
 
+def list_problems(ctx: Context, status: Status, wait: WaitReport | None) -> list[str]:
+    """Return a message for each reason why a peer does not take part. A cause hides its consequences."""
+    view = ctx.view
+    now = ctx.clock()
+    if ctx.experiment.left_behind:
+        return [ctx.experiment.left_behind]
+    if view.phase is Phase.STOPPED:
+        is_abandoned = view.stop_reason is StopReason.ABANDONED
+        return ["The swarm was stopped because no round had completed for too long."] if is_abandoned else []
+    cause = (
+        (ctx.chain.error and f"This peer cannot read the blockchain. {ctx.chain.error}")
+        or membership_expiry_message(view.member(ctx.store.me), now)
+        or ctx.experiment.describe_approval_limit()
+        or " ".join(status.diagnosis)
+    )
+    if cause:
+        return [replace_addresses(cause, ctx.name_of)]
+    last_round = None if status.round_seconds is None else sum(status.round_seconds.values())
+    problems = [
+        describe_missed_rounds(view, ctx.store, status.last_error) if ctx.site.trains else "",
+        describe_stall(view, ctx.store, wait, last_round, now),
+    ]
+    return [*filter(None, problems)]
+
+
 def status_to_json(status: Status, contract: Address, me: Address, round_: RoundMergeState | None) -> dict[str, Any]:
     """Convert a peer's status to JSON-serializable values, adding which members are known to have merged each slice
     (range of chunks) of the model.
@@ -175,7 +200,7 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
             "metrics": dict(context.site.learner.metrics),
             "privacy": privacy,
             "listens": context.host.multiaddrs(),
-            "versions": list_versions(context),
+            "versions": list_versions(context.host, context.releases()),
             "lack_of_mergers": _describe_lack_of_mergers(context, wait),
             "work": {f"0x{address.hex()}": phase.name.lower() for address, phase in phases_of_members(context).items()},
         }

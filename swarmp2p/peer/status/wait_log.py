@@ -12,7 +12,8 @@ from swarmp2p.core.decisions.waits import find_wait
 from swarmp2p.core.pacing import training_start_time
 from swarmp2p.core.wait_reasons import Wait, WaitReason
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.status.connectivity import IsolationMonitor
+from swarmp2p.peer.status.connectivity import explain_why_no_member_is_connected
+from swarmp2p.peer.status.round_log import replace_addresses
 from swarmp2p.peer.status.status_text import LogReminderSchedule
 from swarmp2p.peer.status.wait_report import WaitReport, report_wait
 
@@ -43,6 +44,41 @@ def report_current_wait(ctx: Context, tickets: Sequence[str] = ()) -> WaitReport
         revoked=ctx.site.roster.current.names_without_successor if wait.reason is WaitReason.JOINING else (),
         unix_offset=ctx.clock.unix_offset,
     )
+
+
+class IsolationMonitor:
+    """A monitor that warns, at growing intervals, once no other member has been reachable for a while."""
+
+    def __init__(self, context: Context) -> None:
+        self.reasons: tuple[str, ...] = ()
+        """The result of `explain_why_no_member_is_connected`, or an empty tuple if a member is connected or was a
+        moment ago.
+        """
+        self._ctx = context
+        self._reminder = LogReminderSchedule()
+        self._was_connected = False
+        """Whether any member has been connected so far."""
+
+    def check(self, now: float) -> bool:
+        """Check the connections at the trio time `now`, log a warning if one is due, and return whether isolated."""
+        ctx = self._ctx
+        reasons: tuple[str, ...] = ()
+        if ctx.experiment.left_behind:  # That is why the others refuse it, and the member has already warned of it.
+            self.reasons = (ctx.experiment.left_behind,)
+            self._reminder.check(None, now)
+            return True
+        if ctx.host.connected():
+            self._was_connected = True
+        else:
+            reasons = explain_why_no_member_is_connected(
+                ctx.host.status(), ctx.view, ctx.store.me, ctx.clock(), earlier=self._was_connected
+            )
+        elapsed = self._reminder.check(bool(reasons) or None, now)
+        self.reasons = reasons if self.reasons or elapsed is not None else ()
+        if elapsed is not None:
+            text = replace_addresses(" ".join(reasons), ctx.name_of)
+            _log.warning("%s (still trying to connect to other members after %s)", text, format_duration(elapsed))
+        return bool(self.reasons)
 
 
 class WaitLog:

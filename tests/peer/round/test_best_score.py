@@ -6,7 +6,7 @@ from safetensors.numpy import load_file
 
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.types import VoteKind
-from swarmp2p.peer.record.final_model import load_final_model
+from swarmp2p.peer.record.merged_models import load_final_model
 from swarmp2p.peer.round.best_score import MAX_METRIC_IN_MILLIONTHS, BestScore, to_millionths
 from tests.peer.memory_swarm_support import PATIENT
 from tests.peer.swarm_support import START, Average
