@@ -118,6 +118,23 @@ FACTS: dict[str, dict[str, Any]] = {
     "unknown kind": {"kind": "from-a-later-release", "values": [1, {"b": None, "a": "x"}]},
 }
 
+COFOUNDER = Key.from_seed("south")
+COFOUNDER_DOMAIN = b"swarmp2p roster cofounder 1\0" + FOUNDER.address
+COFOUNDER_FACTS: dict[str, dict[str, Any]] = {
+    "a second signature on a decision": FACTS["revocation of a key"],
+    "terms": {"kind": "terms-signature", "founder": _key("south"), "terms": "05" * 32, "signature": "0a" * 65},
+    "invitation": {
+        "kind": "invitation-signature",
+        "founder": _key("south"),
+        "contract": CONTRACT,
+        "key": _key("east"),
+        "term": 0,
+        "max_weight": 1_000_000,
+        "expires": START + 365 * DAY,
+        "signature": "0b" * 65,
+    },
+}
+
 UNIONS: list[tuple[str, list[str], list[str], list[str]]] = [
     ("nothing", [], [], []),
     ("one entry", ["admission"], [], []),
@@ -156,6 +173,12 @@ def _describe_entry(name: str, fact: dict[str, Any]) -> dict[str, Any]:
     return {"name": name, "entry": _entry(fact), "canonical": form, "signed_hash": signed_hash.hex(), "id": _id(fact)}
 
 
+def _describe_cofounders_entry(name: str, fact: dict[str, Any]) -> dict[str, Any]:
+    entry = _entry(fact, COFOUNDER, COFOUNDER_DOMAIN) | {"cofounder": COFOUNDER.address.hex()}
+    subject = sha256(canonical_json(fact).encode()).digest()
+    return {"name": name, "entry": entry, "id": sha256(subject + COFOUNDER.address).hexdigest()[:16]}
+
+
 def _union(name: str, received: list[str], dropped: list[str], revoked: list[str]) -> dict[str, Any]:
     ids = sorted(_id(FACTS[fact]) for fact in received if fact not in dropped)
     return {
@@ -173,6 +196,7 @@ def _refused_entries() -> dict[str, Any]:
     return {
         "signed by another key": _entry(fact, signer=Key.from_seed("impostor")),
         "signed without the prefix": _entry(fact, domain=b""),
+        "a co-founder without the founder's address": _entry(fact, COFOUNDER) | {"cofounder": COFOUNDER.address.hex()},
         "changed after signing": {"fact": FACTS["later renewal"], "signature": signature},
         "a signature with 0x": {"fact": fact, "signature": f"0x{signature}"},
         "a signature in uppercase": {"fact": fact, "signature": signature.upper()},
@@ -190,6 +214,8 @@ def vectors() -> dict[str, Any]:
         "founder": FOUNDER.address.hex(),
         "founder_secret": FOUNDER.secret.hex(),
         "entries": [_describe_entry(name, fact) for name, fact in FACTS.items()],
+        "cofounder_secret": COFOUNDER.secret.hex(),
+        "cofounder_entries": [_describe_cofounders_entry(name, fact) for name, fact in COFOUNDER_FACTS.items()],
         "unions": [_union(*union) for union in UNIONS],
         "refused": _refused_entries(),
     }

@@ -24,8 +24,16 @@ def test_entry_is_verified_and_signed(case: dict[str, Any]) -> None:
         assert Entry.sign(entry.fact, FOUNDER) == entry
 
 
+@each_case(VECTORS["cofounder_entries"])
+def test_cofounders_entry_is_verified_and_signed(case: dict[str, Any]) -> None:
+    entry = Entry.parse(case["entry"], FOUNDER.address)
+    assert (entry.id, entry.to_json()) == (case["id"], case["entry"])
+    assert Entry.sign(entry.fact, Key(bytes.fromhex(VECTORS["cofounder_secret"])), FOUNDER.address) == entry
+
+
 def test_every_kind_has_an_entry() -> None:
-    assert {entry["fact"]["kind"] for entry in ENTRIES.values()} >= set(_FACT_TYPES)
+    cases = *VECTORS["entries"], *VECTORS["cofounder_entries"]
+    assert {case["entry"]["fact"]["kind"] for case in cases} >= set(_FACT_TYPES)
 
 
 @each_case(VECTORS["unions"])

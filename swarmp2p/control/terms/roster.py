@@ -1,10 +1,12 @@
-"""The roster, which answers whether a key may take part in the swarms of one founder.
+"""The roster, which answers whether a key may take part in the swarms of one founder and its co-founders.
 
 It is a set of signed facts that only grows. Merging two copies is their union, so an old backup cannot undo anything.
+Only the facts with the signatures that the `SigningRule` asks for count.
 The contract still decides who may submit, and the members' peers bring it in line with the roster.
 """
 
 import hashlib
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
 from enum import Enum
@@ -33,6 +35,7 @@ from swarmp2p.control.terms.roster_facts import (
     VoteOrder,
     Withdrawal,
 )
+from swarmp2p.control.terms.signing_rule import SigningRule
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.handover import EarlierModel, EarlierTraining
 from swarmp2p.core.merge_tally import MergeTally
@@ -57,21 +60,46 @@ class Roster:
     """An immutable copy of a roster.
 
     Attributes:
-        entries: The signed facts by ID, without the redundant ones.
+        entries: The signatures by ID, without the redundant ones and those that the rule does not allow.
+        counted: One entry for each fact that counts.
+        pending: The entries of each decision that lacks signatures, by `Entry.subject`.
         reported: The revoked keys that a stored roster lists without a signed fact. They are not passed on.
     """
 
-    def __init__(self, entries: Iterable[Entry] = (), reported: Iterable[Address] = ()) -> None:
-        latest: dict[object, Entry] = {}
-        for entry in sorted(entries, key=lambda entry: ((entry.fact.version or (0, 0))[1], entry.id)):
-            version = entry.fact.version
-            latest[entry.id if version is None else (entry.fact.KIND, version[0])] = entry
-        self.entries = {entry.id: entry for entry in sorted(latest.values(), key=lambda entry: entry.id)}
+    def __init__(
+        self, entries: Iterable[Entry] = (), reported: Iterable[Address] = (), rule: SigningRule | None = None
+    ) -> None:
+        self.rule = rule or SigningRule()
         self.reported = frozenset(reported)
+        signatures: dict[str, dict[Address, Entry]] = defaultdict(dict)
+        for entry in filter(self.rule.allows, entries):
+            signatures[entry.subject][entry.cofounder] = entry
+
+        # From the highest version down, so that a fact which counts hides the lower ones, and a pending one does not.
+        groups = [[*by_signer.values()] for by_signer in signatures.values()]
+        groups.sort(key=lambda group: ((group[0].fact.version or (0, 0))[1], group[0].subject), reverse=True)
+        superseded: set[object] = set()
+        kept: list[Entry] = []
+        self.counted: list[Entry] = []
+        self.pending: dict[str, list[Entry]] = {}
+        for group in groups:
+            first = group[0]
+            version = first.fact.version
+            topic = first.subject if version is None else (first.fact.KIND, version[0])
+            if topic in superseded:
+                continue
+            kept += group
+            if len(group) >= self.rule.count_needed_signatures(first.fact):
+                superseded.add(topic)
+                self.counted.append(first)
+            else:
+                self.pending[first.subject] = group
+        self.counted.sort(key=lambda entry: entry.subject)
+        self.entries = dict(sorted(((entry.id, entry) for entry in kept), key=lambda item: item[0]))
 
     def union(self, other: "Roster") -> "Roster":
         """Return the facts of both copies. The result is this object if the other one adds nothing."""
-        merged = Roster([*self.entries.values(), *other.entries.values()], self.reported | other.reported)
+        merged = Roster([*self.entries.values(), *other.entries.values()], self.reported | other.reported, self.rule)
         return self if (merged.digest, merged.reported) == (self.digest, self.reported) else merged
 
     @cached_property
@@ -79,7 +107,11 @@ class Roster:
         return hashlib.sha256("".join(self.entries).encode()).hexdigest()
 
     def facts[FactT: Fact](self, kind: type[FactT]) -> list[FactT]:
-        return [entry.fact for entry in self.entries.values() if isinstance(entry.fact, kind)]
+        return [entry.fact for entry in self.counted if isinstance(entry.fact, kind)]
+
+    def proposed[FactT: Fact](self, kind: type[FactT]) -> list[FactT]:
+        """Return the pending decisions of one kind."""
+        return [first.fact for first, *_ in self.pending.values() if isinstance(first.fact, kind)]
 
     def standing(self, key: Address, member: Member | None, now: float) -> Standing:
         """Return what a key may do. Every connection, ticket, relay and chain proxy asks this.
@@ -173,12 +205,13 @@ class Roster:
     @cached_property
     def seated(self) -> frozenset[Address]:
         """The keys that have agreed to run a validator, with their ticket or later."""
-        taken = (offer.key for offer in self.facts(SeatOffer) if offer.is_taken)
+        taken = (offer.key for offer in self.facts(SeatOffer) if offer.is_taken and offer.key in self.offered_seats)
         return frozenset([*taken, *(key for key, admission in self.admissions.items() if admission.seat)])
 
     @cached_property
     def offered_seats(self) -> frozenset[Address]:
-        return frozenset(offer.key for offer in self.facts(SeatOffer))
+        """The keys that may take a seat. With a quorum, the host's record of a taken seat is no offer."""
+        return frozenset(offer.key for offer in self.facts(SeatOffer) if offer.is_decision or self.rule.quorum == 1)
 
     # Experiments
 

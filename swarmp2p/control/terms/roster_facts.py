@@ -1,4 +1,7 @@
-"""The facts that a sole founder signs about its members and orders (docs/reference/protocol/network.md, "The roster")."""
+"""The facts that founders sign about members and orders (docs/reference/protocol/network.md, "The roster").
+
+Whose signatures a fact needs depends on its kind. `signing_rule` explains that.
+"""
 
 import hashlib
 from dataclasses import dataclass, fields
@@ -10,6 +13,8 @@ from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.types import Address
 
 _SIGNATURE_DOMAIN = b"swarmp2p roster 1\0"
+_COFOUNDER_DOMAIN = b"swarmp2p roster cofounder 1\0"
+"""The hosting founder's address follows, so that a co-founder's signature is of no use in another roster."""
 _ID_DIGITS = 16
 _MAX_INTEGER = 2**53
 
@@ -30,6 +35,13 @@ class Fact:
     def version(self) -> tuple[object, int] | None:
         """A subject and a number, if the fact with the highest number makes all others on that subject redundant."""
         return None
+
+    @property
+    def is_decision(self) -> bool:
+        """Whether the fact grants or takes a right, or gives an order, so that it needs a quorum of the founders."""
+        if isinstance(self, SeatOffer):
+            return not self.is_taken
+        return isinstance(self, Admission | Renewal | Revocation | VoteOrder | RoundLimit)
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,6 +254,34 @@ class SeatOffer(Fact):
     is_taken: bool
 
 
+@dataclass(frozen=True, slots=True)
+class TermsSignature(Fact):
+    """A co-founder's agreement to the manifest with the digest `terms`, which a contract needs before it is deployed."""
+
+    KIND = "terms-signature"
+    founder: bytes
+    terms: str
+    signature: str
+
+
+@dataclass(frozen=True, slots=True)
+class InvitationSignature(Fact):
+    """A co-founder's signature on an invitation to a membership that the roster grants."""
+
+    KIND = "invitation-signature"
+    founder: bytes
+    contract: bytes
+    key: bytes
+    term: int
+    max_weight: int
+    expires: int
+    signature: str
+
+    @property
+    def version(self) -> tuple[object, int]:
+        return (self.founder, self.contract, self.key, self.max_weight), self.term * _MAX_INTEGER + self.expires
+
+
 _FACT_TYPES: dict[str, type[Fact]] = {
     kind.KIND: kind
     for kind in (
@@ -262,42 +302,76 @@ _FACT_TYPES: dict[str, type[Fact]] = {
         Pause,
         StatedSettings,
         SeatOffer,
+        TermsSignature,
+        InvitationSignature,
     )
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A signed fact. One of a later release's kinds is a plain `Fact`, which is only stored and passed on."""
+    """One founder's signature on a fact. One of a later release's kinds is a plain `Fact`, which is only passed on.
 
-    id: str
+    Attributes:
+        subject: The SHA-256 digest of the fact, which all entries on that fact share.
+        cofounder: The signer, or an empty value if that is the hosting founder.
+    """
+
+    subject: str
     fact: Fact
     content: dict[str, Any]
     signature: str
+    cofounder: Address = b""
+
+    @property
+    def id(self) -> str:
+        if not self.cofounder:
+            return self.subject[:_ID_DIGITS]
+        return hashlib.sha256(bytes.fromhex(self.subject) + self.cofounder).hexdigest()[:_ID_DIGITS]
 
     @classmethod
-    def sign(cls, fact: Fact, founder: Key) -> Self:
+    def sign(cls, fact: Fact, key: Key, host: Address | None = None) -> Self:
+        """Sign a fact as the hosting founder, or as a co-founder of `host`."""
         values = {field.name: getattr(fact, field.name) for field in fields(fact)}
         content = {name: value.hex() if isinstance(value, bytes) else value for name, value in values.items()}
         content["kind"] = fact.KIND
-        return cls.parse({"fact": content, "signature": sign_json(canonical_json(content), founder, _SIGNATURE_DOMAIN)})
+        return cls.sign_content(content, key, host)
 
     @classmethod
-    def parse(cls, value: Any, founder: Address | None = None) -> Self:
-        """Read the result of `to_json`. Raise `MessageRefused` if it is malformed, or `founder` has not signed it."""
+    def sign_content(cls, content: dict[str, Any], key: Key, host: Address | None = None) -> Self:
+        """Sign the `content` of another entry, with the arguments of `sign`."""
+        serialized = canonical_json(content)
+        if host is None or host == key.address:
+            return cls.parse({"fact": content, "signature": sign_json(serialized, key, _SIGNATURE_DOMAIN)})
+        signature = sign_json(serialized, key, _COFOUNDER_DOMAIN + host)
+        return cls.parse({"fact": content, "signature": signature, "cofounder": key.address.hex()})
+
+    @classmethod
+    def parse(cls, value: Any, host: Address | None = None) -> Self:
+        """Read the result of `to_json`. With a `host`, verify that the entry was signed for that founder's roster.
+
+        Whether its `cofounder` is one is left to the `SigningRule`.
+
+        Raises:
+            MessageRefused: If the entry is malformed, or its signature is not its signer's.
+        """
         try:
             content, signature = value["fact"], value["signature"]
+            cofounder = _read_field(value.get("cofounder", ""), bytes)
             serialized = canonical_json(content)
-            if founder is not None and recover_json_signer(serialized, signature, _SIGNATURE_DOMAIN) != founder:
-                raise MessageRefused("An entry of the roster is not signed by the swarm's founder.")
+            if host is not None:
+                domain = _COFOUNDER_DOMAIN + host if cofounder else _SIGNATURE_DOMAIN
+                if recover_json_signer(serialized, signature, domain) != (cofounder or host):
+                    raise MessageRefused("An entry of the roster is not signed by the swarm's founder.")
             kind = _FACT_TYPES.get(content["kind"], Fact)
             fact = kind(*(_read_field(content[field.name], field.type) for field in fields(kind)))
         except (LookupError, TypeError, ValueError, RecursionError):
             raise MessageRefused("An entry of the roster is malformed.") from None
-        return cls(hashlib.sha256(serialized).hexdigest()[:_ID_DIGITS], fact, content, signature)
+        return cls(hashlib.sha256(serialized).hexdigest(), fact, content, signature, cofounder)
 
     def to_json(self) -> dict[str, Any]:
-        return {"fact": self.content, "signature": self.signature}
+        signer = {"cofounder": self.cofounder.hex()} if self.cofounder else {}
+        return {"fact": self.content, "signature": self.signature, **signer}
 
 
 def _read_field(value: Any, kind: object) -> Any:

@@ -12,6 +12,7 @@ from swarmp2p.common.state_files import read_saved_command_state, update_command
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import Entry, Fact
+from swarmp2p.control.terms.signing_rule import SigningRule
 from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.core.handover import EarlierTraining
 from swarmp2p.core.types import NO_ADDRESS, Address
@@ -20,7 +21,9 @@ ROSTER_FILE = "roster.json"
 
 
 class RosterFile:
-    """The stored roster of one founder. Without a `home`, it stays in memory. Any thread may call its blocking methods.
+    """The stored roster of the host `founder`. Without a `home`, it stays in memory. Any thread may call its methods.
+
+    The file also has the signing rule, so that a reader needs no manifest.
 
     Attributes:
         current: The facts so far. The object is replaced whenever they change.
@@ -48,7 +51,7 @@ class RosterFile:
             with self._lock:
                 stamp = self._read_stamp()
                 stored = self._parse(read_saved_command_state(self._path))
-                self.current = self.current.union(stored)
+                self.current = self._under(stored.rule).union(stored)
                 self._stamp = stamp
                 self._is_stored = stored.union(self.current) is stored
             self.add(Roster())
@@ -64,19 +67,62 @@ class RosterFile:
                 update_command_state(self._path, self._merge_into)
             self._is_stored = True
 
-    def sign(self, facts: Iterable[Fact], founder: Key) -> None:
-        self.add(Roster(Entry.sign(fact, founder) for fact in facts))
+    def sign(self, facts: Iterable[Fact], key: Key) -> None:
+        """Add a founder's signature on each fact."""
+        self._add_own(Entry.sign(fact, key, self._host_of(key)) for fact in facts)
 
-    def _merge_into(self, state: dict[str, Any]) -> dict[str, Any]:
-        self.current = self.current.union(self._parse(state))
+    def endorse(self, entries: Iterable[Entry], key: Key) -> None:
+        """Add a founder's signature on the facts of other founders' entries."""
+        self._add_own(Entry.sign_content(entry.content, key, self._host_of(key)) for entry in entries)
+
+    def _host_of(self, key: Key) -> Address:
+        return key.address if self.founder == NO_ADDRESS else self.founder
+
+    def _add_own(self, entries: Iterable[Entry]) -> None:
+        self.add(Roster(entries, rule=self.current.rule))
+
+    def verify(self, entries: object, rule: SigningRule | None = None) -> Roster:
+        """Read another site's entries for `add`, by the stored rule unless another is given.
+
+        Raises:
+            MessageRefused: If an entry is malformed or has a false signature.
+        """
+        if not isinstance(entries, list):
+            raise MessageRefused("The entries of the roster are not a list.")
+        return Roster((Entry.parse(entry, self.founder) for entry in entries), rule=rule or self.current.rule)
+
+    def adopt_rule(self, terms: Manifest) -> None:
+        """Count signatures by the founders and the quorum of a swarm that this site takes part in."""
+        rule = SigningRule.of(terms)
+        if rule == self.refresh().rule:
+            return
+        with self._lock:
+            self.current = self._under(rule)
+            if self._path is not None:
+                update_command_state(self._path, lambda state: self._merge_into(state, rule))
+
+    def _under(self, rule: SigningRule) -> Roster:
+        current = self.current
+        return current if rule == current.rule else Roster(current.entries.values(), current.reported, rule)
+
+    def _merge_into(self, state: dict[str, Any], rule: SigningRule | None = None) -> dict[str, Any]:
+        stored = self._parse(state)
+        rule = rule or stored.rule
+        self.current = self._under(rule).union(stored)
         entries = [entry.to_json() for entry in self.current.entries.values()]
         reported = sorted(key.hex() for key in self.current.reported)
-        return state | {self.founder.hex(): {"entries": entries, "reported": reported}}
+        own: dict[str, Any] = {"entries": entries, "reported": reported}
+        if rule.cofounders:
+            own |= {"cofounders": [key.hex() for key in rule.cofounders], "quorum": rule.quorum}
+        return state | {self.founder.hex(): own}
 
     def _parse(self, state: dict[str, Any]) -> Roster:
         own = state.get(self.founder.hex(), {"entries": (), "reported": ()})
         try:
-            return Roster(map(Entry.parse, own["entries"]), map(bytes.fromhex, own["reported"]))
+            rule = self.current.rule  # A backup from before the rule was stored must not lower it.
+            if "quorum" in own:
+                rule = SigningRule((*map(bytes.fromhex, own["cofounders"]),), int(own["quorum"]))
+            return Roster(map(Entry.parse, own["entries"]), map(bytes.fromhex, own["reported"]), rule)
         except (LookupError, TypeError, ValueError, MessageRefused):
             raise ConfigError(
                 f"The roster in {self._path} is damaged.", "Restore any backup of it. The members supply the rest."
