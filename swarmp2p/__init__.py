@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from swarmp2p.adapters.torch import SwarmCallback, save_initial_model
     from swarmp2p.adapters.torch_learner import TorchLearner
     from swarmp2p.adapters.transformers import SwarmTrainerCallback
+    from swarmp2p.control.terms.pending_decisions import Decision
     from swarmp2p.core.config import PeerSettings
     from swarmp2p.core.errors import (
         ChainUnreachable,
@@ -82,6 +83,7 @@ __all__ = [
     "ConfigError",
     "ContentUnavailable",
     "Contribution",
+    "Decision",
     "Event",
     "HomeLocked",
     "InvitationRefused",
@@ -151,6 +153,7 @@ _MODULE_BY_EXPORTED_NAME = (
     }
     | dict.fromkeys(("BlockingNestedPeer", "NestedPeer", "Outer"), "swarmp2p.peer.nested")
     | {"split_patients": "swarmp2p.tables.patient_split"}
+    | {"Decision": "swarmp2p.control.terms.pending_decisions"}
     | dict.fromkeys(("MemberInfo", "Order"), "swarmp2p.peer.hosting.membership_report")
     | dict.fromkeys(("SwarmInfo", "swarm_info"), "swarmp2p.sandbox.script_info")
     | dict.fromkeys(("run_config", "partition_indices", "read_table"), "swarmp2p.sandbox.script_data")

@@ -105,9 +105,10 @@ class SwarmAccess:
             options |= {"approve": self._approve, "experiment": self._experiment}
             return BlockingSwarmPeer.join(self._ticket, **options)
         options.pop("allow_validator", None)  # One script serves all members, and a founder has its seat anyway.
-        if settings := self.create_with_defaults(members=1 + len(self._create.get("invite", ()))):
+        others = len(self._create.get("invite", ())) + len(self._create.get("cofounders", ()))
+        if settings := self.create_with_defaults(members=1 + others):
             del settings["invite"]
-            settings.pop("on_ticket", None)
+            settings["on_ticket"] = settings.get("on_ticket") or self._save_ticket
             if (own := options.get("sync_interval")) is not None and isinstance(settings.get("sync_interval"), int):
                 # `create` has one argument for both intervals, in which a function applies only to the founder.
                 settings["draft"] = DraftWithDefaults.of(settings["draft"], sync_interval=settings["sync_interval"])

@@ -89,11 +89,17 @@ def _iter_documents_to_sign(peer: "SwarmPeer", manifest: Path) -> Iterator[tuple
     from swarmp2p.control.terms.ballot import Ballot, votes_needed
     from swarmp2p.control.terms.document_store import describe_ballot_or_invitation
     from swarmp2p.control.terms.invitation import require_enough_inviter_signatures
+    from swarmp2p.control.terms.pending_decisions import Decision
     from swarmp2p.peer.hosting.orders import is_ordered
 
     context, documents = peer.context, peer.proposals()
     own_member, names = context.view.member(context.site.key.address), load_member_names(manifest) if documents else {}
     for id_, document in documents.items():
+        if isinstance(document, Decision):
+            if context.site.key.address not in document.signers:
+                text = f"A founders' decision is waiting for your signature: {document.description}."
+                yield id_, document.description, f"{text}\n  To approve it, run `swarmp2p vote sign {id_}`."
+            continue
         signers = document.signers(context.domain)
         if own_member is None or own_member.is_observer or own_member.owner in signers:
             continue

@@ -200,9 +200,11 @@ def program(manifest: Path, home: Path, unconfined: bool, patience: float, days:
     help="Wait up to this many seconds for a proposal or invitation that you have not signed yet.",
 )
 def list_(manifest: Path, home: Path, wait: float | None) -> None:
-    """List pending proposals and invitations, and who signed them."""
+    """List pending proposals, invitations and founders' decisions, and who signed them."""
     from swarmp2p.control.terms.ballot import Ballot, votes_needed
     from swarmp2p.control.terms.document_store import describe_ballot_or_invitation, is_ballot_or_invitation_used
+    from swarmp2p.control.terms.pending_decisions import list_open_decisions
+    from swarmp2p.peer.files.roster_file import RosterFile
 
     store = _open_vote_and_invitation_store(check_optional_home_directory(home))
     source = HistorySource(manifest, home)
@@ -231,10 +233,19 @@ def list_(manifest: Path, home: Path, wait: float | None) -> None:
     def read_pending() -> "dict[str, BallotOrInvitation]":
         return {id_: stored for id_, stored in store.documents().items() if is_pending(stored)}
 
+    roster = RosterFile(expand_user(home), terms.founders[0])
+
+    def has_unsigned_decision() -> bool:
+        decisions = list_open_decisions(roster.refresh(), terms, view) if own_owner in terms.founders else []
+        return any(own_owner not in decision.signers for decision in decisions)
+
     documents = read_pending()
     if wait is not None:
         deadline = time.monotonic() + wait
-        while all(own_owner in document.signers(domain) for document in documents.values()):
+        while (
+            all(own_owner in document.signers(domain) for document in documents.values())
+            and not has_unsigned_decision()
+        ):
             if time.monotonic() > deadline:
                 raise SwarmWaiting(
                     f"No proposal or invitation to sign arrived in {home} within {wait:g} s.",
@@ -253,6 +264,11 @@ def list_(manifest: Path, home: Path, wait: float | None) -> None:
             else ""
         )
         echo(f"{id_}: {subject}; signed by {format_signers(document.signers(domain), names)}{needed}")
+    for decision in list_open_decisions(roster.refresh(), terms, view):
+        signers = format_signers([*decision.signers], {**roster.current.names, **names})
+        echo(
+            f"{decision.id}: {decision.description}; signed by {signers}, {decision.needed} founders' signatures needed"
+        )
     if (home / TRAINING_SCRIPT_VERSIONS_DIR).is_dir():
         from swarmp2p.project.program_versions import TrainingScriptStore
 
@@ -272,12 +288,16 @@ def list_(manifest: Path, home: Path, wait: float | None) -> None:
 @options.external_signature_option
 @_output_file_option
 def sign(manifest: Path, paper: str, home: Path, signature: bytes | None, out: Path | None) -> None:
-    """Sign a pending proposal or invitation.
+    """Sign a pending proposal, invitation or founders' decision.
 
     PROPOSAL_ID is an ID from `swarmp2p vote list`, or the path of a ballot or invitation file.
     """
     from swarmp2p.control.terms.document_store import describe_ballot_or_invitation
+    from swarmp2p.control.terms.pending_decisions import DECISION_ID_PREFIX
 
+    if paper.startswith(DECISION_ID_PREFIX) and not Path(paper).is_file():
+        _sign_decision(manifest, home, paper)
+        return
     account = resolve_account(home)
     document = _load_vote_or_invitation(paper, home)
     source = HistorySource(manifest, home)
@@ -304,6 +324,20 @@ def sign(manifest: Path, paper: str, home: Path, signature: bytes | None, out: P
     subject += describe_rollback_target(merged, _read_summary_for_rollbacks(source, home, [merged]))
     echo(f"Signed: {subject}; it now has {len(merged.signatures)} signature(s).")
     _explain_later_delivery(source)
+
+
+def _sign_decision(manifest: Path, home: Path, id_: str) -> None:
+    from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.control.terms.pending_decisions import find_decision
+    from swarmp2p.peer.files.roster_file import RosterFile
+
+    terms = load_manifest(manifest)
+    key = key_of(home)
+    roster = RosterFile(expand_user(home), terms.founders[0])
+    decision = find_decision(roster.current, terms, id_, key.address)
+    roster.endorse(decision.entries, key)
+    count = len({*decision.signers, key.address})
+    echo(f"Signed: {decision.description}; it now has {count} of {decision.needed} signatures. Your peer passes it on.")
 
 
 def _explain_later_delivery(source: HistorySource) -> None:

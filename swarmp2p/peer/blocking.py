@@ -21,6 +21,7 @@ from swarmp2p.common.files import anchor_path, expand_user
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.ballot import Ballot
 from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.pending_decisions import Decision
 from swarmp2p.core.errors import NotAMember, SwarmError, SwarmWaiting
 from swarmp2p.core.types import Address, VoteKind
 from swarmp2p.ml.merge.tensors import ArrayFramework
@@ -475,9 +476,9 @@ class BlockingSwarmPeer:
         """
         return self._iterate_blocking(self._query_peer(SwarmPeer.events))
 
-    def proposals(self) -> dict[str, Ballot | Invitation]:
+    def proposals(self) -> dict[str, Ballot | Invitation | Decision]:
         """List the pending proposals that await members' signatures or execution on chain: ballots (proposed decisions,
-        such as stopping the swarm) and invitations of new members.
+        such as stopping the swarm) and invitations of new members. A founder also gets the pending `Decision`s.
 
         Returns:
             The proposals by ID.
@@ -517,14 +518,14 @@ class BlockingSwarmPeer:
         """
         return self._run_in_trio(lambda: self._peer.invite(invitee, **options))
 
-    def sign(self, id_: str) -> Ballot | Invitation:
+    def sign(self, id_: str) -> Ballot | Invitation | Decision:
         """Add this member's signature to a pending proposal. See `SwarmPeer.sign`.
 
         Args:
             id_: The ID of the proposal, as listed by `proposals()`.
 
         Returns:
-            The signed ballot or invitation.
+            The signed proposal.
 
         Raises:
             ConfigError: If no proposal has this ID, or this node key has a separate owner, who must sign instead.

@@ -16,6 +16,7 @@ from swarmp2p.common.identity import parse_address
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.ballot import Ballot
 from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.pending_decisions import DECISION_ID_PREFIX, Decision, find_decision, list_open_decisions
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import NO_ADDRESS, Address, Phase, VoteKind
@@ -28,7 +29,7 @@ from swarmp2p.peer.extension import Extension
 from swarmp2p.peer.files.saved_models import ModelKind, parse_model_kind, require_array_framework
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_member
-from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
+from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, Terms, TicketKeywords
 from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_renewals, list_members, list_orders
 from swarmp2p.peer.hosting.restarts import StartMember, run_across_swarms
 from swarmp2p.peer.hosting.ticket_planning import format_ticket
@@ -127,6 +128,7 @@ class SwarmPeer:
         mdns: bool = False,
         on_message: Callable[[str], object] | None = None,
         extensions: Sequence[Extension] = (),
+        approve: Callable[[Terms], bool] | None = None,
     ) -> AsyncIterator["SwarmPeer"]:
         """Take part in a swarm for the duration of an `async with` block.
 
@@ -184,6 +186,7 @@ class SwarmPeer:
                 local setting `mdns` turns this on too.
             on_message: A function that receives progress messages about tickets and validators. By default, they are logged.
             extensions: Objects that add documents, streams, checks or tasks to the peer (docs/guides/advanced/extensions.md).
+            approve: For a home that has joined with a ticket, the function that `join` takes under this name.
 
         Yields:
             The running peer.
@@ -204,7 +207,9 @@ class SwarmPeer:
             share_results=share_results, share_local_model=share_local_model, local_model=local_model, ipfs=ipfs,
             max_storage_mb=max_storage_mb, mdns=mdns, extensions=extensions,
         )  # fmt: skip
-        async with cls._start(MemberSetup.of(options, manifest, on_message), open_member) as peer:
+        async with cls._start(
+            replace(MemberSetup.of(options, manifest, on_message), approve=approve), open_member
+        ) as peer:
             yield peer
 
     @classmethod
@@ -270,6 +275,11 @@ class SwarmPeer:
                 With `start_from` and no learner, it only chooses the training method.
             draft (str | Path | dict): Any other setting (docs/reference/configuration.md), as the path of a draft file
                 or as a dict such as `{"timing": {"merge_timeout": 900}}`. The other arguments take precedence over it.
+            cofounders (list[str]): The names of other founders. A new swarm exists only once all of them have passed their
+                tickets to `join`, and the call waits for that. Admissions and orders then need the signatures of at least
+                two founders, and a further contract those of all (docs/guides/operations/membership.md).
+            on_ticket (Callable[[str, str], object]): A function that gets each co-founder's name and ticket while the call
+                waits. It is required with `cofounders` until the swarm exists.
             validators (bool): Whether the members run the blockchain together, so that the swarm can outlive its
                 founder. Defaults to False. It cannot be combined with `rpc`.
             rpc (str | list[str]): The URL of a node of an existing blockchain, or several in order of preference
@@ -491,7 +501,7 @@ class SwarmPeer:
             ConfigError: If this peer is not the founder's, or an argument is invalid or contradicts the earlier ticket.
         """
         require_known_keywords("ticket", options, TicketKeywords)
-        return self._format_ticket(self._require_founder("ticket").issue(name, **options))
+        return self._format_ticket(self._require_host("ticket").issue(name, **options))
 
     def replace(self, name: str, **options: Unpack[TicketKeywords]) -> str:
         """Revoke a member whose key is lost, retire its seat, and return a new ticket with its name.
@@ -509,7 +519,7 @@ class SwarmPeer:
             ConfigError: If this peer is not the founder's, no ticket has that name, or an argument is invalid.
         """
         require_known_keywords("replace", options, TicketKeywords)
-        return self._format_ticket(self._require_founder("replace").replace(name, **options))
+        return self._format_ticket(self._require_host("replace").replace(name, **options))
 
     def _format_ticket(self, issued: IssuedInvitationTicket) -> str:
         ctx = self._ctx
@@ -544,7 +554,8 @@ class SwarmPeer:
     def revoke(self, name: str) -> Order:
         """Make the members refuse a ticket and its holder for good, and vote to expel it. Only the founder can call this.
 
-        The call returns at once. The order is stored, and the members pass it on to each other.
+        The call returns at once. The order is stored, and the members pass it on to each other. With co-founders, any of
+        them can call this, and the order waits until enough have done the same or have passed its `proposal` to `sign`.
 
         Args:
             name: The name on the member's ticket.
@@ -553,7 +564,7 @@ class SwarmPeer:
             The order's present state. `orders` shows its progress.
         """
         self._require_founder("revoke").revoke([name])
-        return next(order for order in self.orders() if order.member == name)
+        return [order for order in self.orders() if (order.action, order.member) == ("revoke", name)][-1]
 
     def extend_memberships(self, days: float) -> Order:
         """Renew the present members' memberships. Only the founder can call this, and it works as `revoke` does.
@@ -621,6 +632,15 @@ class SwarmPeer:
                 f"Only a swarm's founder can call {method}().", "Call it on the peer whose home create() has prepared."
             )
         return self._founder_records
+
+    def _require_host(self, method: str) -> FounderRecords:
+        records = self._require_founder(method)
+        if records.key.address != records.roster.founder:
+            raise ConfigError(
+                f"Only the founder that answers the tickets can call {method}().",
+                "Call it on the peer whose home create() has prepared, and sign the admission here.",
+            )
+        return records
 
     async def run(self, on_round: Callable[[Round], object] | None = None) -> Result:
         """Wait until the swarm stops. The learner then holds the model that `load_weights` returns by default.
@@ -744,16 +764,19 @@ class SwarmPeer:
             max_rounds=ctx.experiment.total_merges(status.max_rounds),
         )
 
-    def proposals(self) -> dict[str, Ballot | Invitation]:
+    def proposals(self) -> dict[str, Ballot | Invitation | Decision]:
         """List the pending proposals: ballots (proposed governance decisions) and invitations that await signatures or
-        execution.
+        execution. A founder also gets each `Decision` that waits for more founders' signatures.
 
         Returns:
             The proposals by ID.
         """
         if bridge := bridge_for_caller(self):
             return dict(bridge.snapshot.proposals)
-        return self._participation.main_loop.proposals.pending
+        ctx = self._ctx
+        is_founder = ctx.store.me in ctx.manifest.founders
+        decisions = list_open_decisions(ctx.site.roster.current, ctx.manifest, ctx.view) if is_founder else []
+        return {**self._participation.main_loop.proposals.pending, **{decision.id: decision for decision in decisions}}
 
     @property
     def _signer(self) -> ProposalSigner:
@@ -808,21 +831,26 @@ class SwarmPeer:
         return await self._signer.invite(invitee, max_weight, days)
 
     @runs_in_peer_thread
-    async def sign(self, id_: str) -> Ballot | Invitation:
-        """Add this member's signature to a pending proposal: an invitation or a ballot (a proposed governance
-        decision).
+    async def sign(self, id_: str) -> Ballot | Invitation | Decision:
+        """Add this member's signature to a pending proposal: an invitation, a ballot (a proposed governance
+        decision) or another founder's decision.
 
         Args:
             id_: The ID of the proposal, as listed by `proposals()`.
 
         Returns:
-            The ballot or invitation with all known signatures.
+            The proposal with all known signatures.
 
         Raises:
             ConfigError: If no proposal has this ID, or this peer's key belongs to a separate owner account, which must
                 sign instead.
         """
-        return await self._signer.sign(id_)
+        if not id_.startswith(DECISION_ID_PREFIX):
+            return await self._signer.sign(id_)
+        site = self._ctx.site
+        decision = find_decision(site.roster.current, self._ctx.manifest, id_, site.key.address)
+        await trio.to_thread.run_sync(site.roster.endorse, decision.entries, site.key)
+        return replace(decision, signers=(*sorted({*decision.signers, site.key.address}),))
 
     @runs_in_peer_thread
     async def leave(self) -> None:

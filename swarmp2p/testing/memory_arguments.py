@@ -29,6 +29,8 @@ IGNORED_ARGUMENTS = frozenset(
         "on_message",
         "start_from",
         "recover",
+        "cofounders",
+        "on_ticket",
     }
 )
 """The arguments that say where a real swarm runs. They are accepted, so that a test can use an app's own settings."""

@@ -274,8 +274,8 @@ async def open_memory_swarm(
         **overrides: The arguments of `SwarmPeer.create`, such as `metric` and `codec`, with the same
             defaults. As there, a peer's options such as `weight` apply to the founder. Nothing connects to `rpc`, and
             `home`, `manifest`, `experiment`, `listen`, `announce`, `mdns`, `relay`, `validators`, `on_message`,
-            `start_from` and `recover` have no effect, as a warning says. Other fields of `Manifest` are accepted too,
-            and are not validated.
+            `start_from`, `recover`, `cofounders` and `on_ticket` have no effect, as a warning says. Other fields of
+            `Manifest` are accepted too, and are not validated.
 
     Yields:
         The founded swarm.

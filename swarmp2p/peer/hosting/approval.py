@@ -65,11 +65,12 @@ async def review_further_rounds(ctx: Context, approve: Approve | None) -> None:
 def _describe_terms(ctx: Context, rounds: int) -> Terms:
     me = ctx.view.member(ctx.store.me)
     admission = ctx.site.roster.current.admissions.get(ctx.store.me)
-    has_validators = bool(NodeSettings.load(ctx.site.home.path).genesis)
+    validators = NodeSettings.load(ctx.site.home.path).genesis
     return Terms(
         manifest=replace(ctx.manifest, max_rounds=ctx.experiment.total_merges(rounds)),
         name=f"0x{ctx.store.me.hex()}" if admission is None else admission.name,
         days=0 if me is None else max(0, round((me.expires - ctx.clock()) / SECONDS_PER_DAY)),
         max_weight=0 if me is None else me.max_weight,
-        seat=has_validators and ctx.store.me in ctx.site.roster.current.seated,
+        seat=bool(validators) and ctx.store.me in ctx.site.roster.current.seated,
+        validators=validators,
     )

@@ -6,10 +6,9 @@ arguments may still change.
 
 import logging
 import shutil
-from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 
 import trio
@@ -38,6 +37,7 @@ from swarmp2p.ml.merge.complex_tensors import with_paired_dtypes
 from swarmp2p.ml.merge.registry import require_current_rule, rule_from_draft, rule_from_id
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_schema
 from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.files.saved_models import list_saved_models
 from swarmp2p.peer.hosting.experiments import (
     Restart,
@@ -47,6 +47,7 @@ from swarmp2p.peer.hosting.experiments import (
     select_experiment,
 )
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.founding_session import FoundingSession, Proposal, open_ticket_port
 from swarmp2p.peer.hosting.handover import sign_handover
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.home_repair import other_key_error, repair_first_model, repair_home
@@ -69,11 +70,12 @@ from swarmp2p.peer.hosting.stored_role import Role, read_role, require_no_lost_f
 from swarmp2p.peer.hosting.succession import deploy_experiment, invite_founder, store_best_model, waiting_for
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
+from swarmp2p.peer.hosting.ticket_planning import format_ticket
 from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.method_choice import save_founders_model, use_default_method
 from swarmp2p.peer.metric_choice import with_learner_metric
 from swarmp2p.peer.options import require_true_or_false
-from swarmp2p.peer.startup import open_content_store, require_options_fit_terms
+from swarmp2p.peer.startup import PeerNetwork, open_content_store, require_options_fit_terms
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 _log = logging.getLogger(__name__)
@@ -100,10 +102,21 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
     with open_or_create_home(setup.options.home) as home, ExitStack() as stack:
         departure = await _prepare_departure(home, setup, stated, arguments)
         start = None if departure is None else departure.start
+        if departure is not None:
+            _require_same_cofounders(home, stated.cofounders, departure.terms)
+            stated.keep_founders_of(departure.terms)
         if start is not None:
             stated.inherit_from(start.terms, FounderRecords(home.path, home.key).roster.current, start.trainers)
         stays = stack.enter_context(_in_experiment(home, setup.manifest, arguments.get("experiment"), start))
         stored = load_own_swarm(setup.manifest, home.path, home.key.address)
+        if stored is not None:
+            _require_same_cofounders(home, stated.cofounders, stored)
+            stated.keep_founders_of(stored)
+        elif departure is None and stated.cofounders and not callable(arguments.get("on_ticket")):
+            raise ConfigError(
+                "`create` waits until the co-founders have joined, so it needs `on_ticket` to hand out their tickets.",
+                "Pass a function that takes a name and a ticket, such as on_ticket=print.",
+            )
         settings = NodeSettings.load(home.path)
         listen = setup.options.listen if "listen" in arguments else ()
         settings = settings.with_addresses(
@@ -152,12 +165,57 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         settings.save(home.path)
         if relays is not None:
             await trio.to_thread.run_sync(choose_relays, home, relays)
-        found = partial(
-            _found_and_invite_founder, home, setup, None if stored else draft, stated.draft, departure, stays
-        )
-        async with start_member(home, setup, found) as member:
+        founding = _Founding(home, setup, None if stored else draft, stated.draft, departure, stays)
+        if stored is None and departure is None:
+            founding.issue_tickets(stated.cofounders, arguments.get("on_ticket"))
+        async with start_member(home, setup, founding.run) as member:
             stays.set()
             yield member
+
+
+async def move_to_validators(setup: MemberSetup, experiment: str) -> None:
+    """Found an experiment that has the current one's terms, latest model and remaining rounds, on a new chain.
+
+    This serves a host without `create`, such as a project's. The call resumes an interrupted one, and leaves the home
+    ready to start.
+    """
+    with Home.open(setup.options.home, create=False) as home, ExitStack() as stack:
+        select_experiment(home.path, setup.manifest, None)
+        settings = NodeSettings.load(home.path)
+        draft = departure = None
+        stays = trio.Event()
+        if not settings.genesis:
+            start = await find_start_model(home, setup, current_experiment(home.path))
+            terms = load_manifest(setup.manifest)
+            if start.remaining_rounds < 1:
+                raise ConfigError(
+                    "The swarm has no rounds left, so there is nothing to move.",
+                    "Let the members add some with `swarmp2p vote reopen`, and then move it.",
+                )
+            departure = _Departure(terms, settings, True, start)
+            stays = stack.enter_context(_in_experiment(home, setup.manifest, experiment, start))
+            draft = replace(terms, agreement=(), rpc=(), max_rounds=start.remaining_rounds).with_contract(0, b"")
+            draft = waiting_for(draft, start.trainers)
+            await _convert_start_model(home, setup, start, draft, None)
+            forget_transactions(home)
+            settings = await trio.to_thread.run_sync(_choose_chain, home, settings, draft, True)
+            settings.save(home.path)
+            draft = replace(draft, rpc=(f"http://{settings.local_chain_address}",))
+        founding = _Founding(home, setup, draft, None, departure, stays, trains=True)
+        async with start_member(home, setup, founding.run):
+            stays.set()
+
+
+def _require_same_cofounders(home: Home, names: Sequence[str], terms: Manifest) -> None:
+    records = FounderRecords(home.path, home.key)
+    roster = records.roster.current
+    known = {issued.address: name for name, issued in records.tickets.all().items()} | roster.names
+    present = {known.get(key, "") for key in terms.founders[1:]}
+    if names and not present <= {*names} <= present.union(known.get(key, "") for key in roster.revoked):
+        raise ConfigError(
+            f"`cofounders` is {[*names]}, but the swarm in {home.path} has {sorted(present)}.",
+            "Omit it to resume. Other founders need a new swarm, in a new home directory.",
+        )
 
 
 async def _prepare_departure(
@@ -203,7 +261,7 @@ async def _convert_start_model(
 def _in_experiment(home: Home, manifest: Path, name: str | None, start: StartModel | None) -> Iterator[trio.Event]:
     """Select an experiment, and return to the previous one if the block fails before it has set the event."""
     previous = current_experiment(home.path) if manifest.exists() else None
-    left = None if name in (None, previous) else load_own_swarm(manifest, home.path, home.key.address)
+    left = None if name in (None, previous) or previous is None else load_manifest(manifest)
     if left is not None and name is not None and has_experiment(home.path, manifest, name):
         _record_return(home, left, name)
     select_experiment(home.path, manifest, name, source=None if start is None else start.experiment)
@@ -248,9 +306,9 @@ def load_own_swarm(manifest: Path, home: Path, founder: bytes) -> Manifest | Non
             )
         return None
     terms = load_manifest(manifest)
-    if terms.founders != (founder,) and read_role(home, terms) is Role.FOUNDER:
+    if terms.founders[0] != founder and read_role(home, terms) is Role.FOUNDER:
         raise other_key_error(home, founder, terms.founders[0])
-    if terms.founders != (founder,) or describe_home(home, manifest).role is not Role.FOUNDER:
+    if terms.founders[0] != founder or describe_home(home, manifest).role is not Role.FOUNDER:
         raise ConfigError(
             f"The swarm in {manifest} was not created with the home directory {home}.",
             "To resume it, pass the home directory that created it. A member that has joined resumes by joining again. "
@@ -351,45 +409,107 @@ def _choose_chain(home: Home, settings: NodeSettings, draft: Manifest, validator
     return replace(settings.with_genesis(""), chain_port=settings.chain_port or free_ports(1)[0])
 
 
-async def _found_and_invite_founder(
-    home: Home,
-    setup: MemberSetup,
-    draft: Manifest | None,
-    stated: Draft,
-    departure: _Departure | None,
-    is_founded: trio.Event,
-) -> None:
-    """Deploy the swarm if there is a `draft`, and make sure that the founder has an invitation."""
-    records = FounderRecords(home.path, home.key)
-    start = None if departure is None else departure.start
-    plan = None
+@dataclass
+class _Founding:
+    """The steps that need the chain: deploying the swarm if there is a `draft`, and getting the founder its invitation.
 
-    def write(founded: Founded) -> None:
-        if setup.options.learner is None:
-            records.sign(HelpingFounder(founded.manifest.contract))
-        records.sign(record_stated_settings(stated, founded.manifest.contract))
-        if plan is not None:
-            sign_handover(records, plan, founded.manifest)
-        if departure is not None:
-            _record_departure(records, departure, founded.manifest, current_experiment(home.path))
-        write_file_readable_by_others(setup.manifest, render(founded.manifest))
-        if start is not None:
-            is_founded.set()  # If the old swarm ran again, this one would later resume from an outdated model.
-            setup.report(start.news)
+    Attributes:
+        stated: The layers of the draft's settings, if the caller has chosen them.
+        is_founded: An event that is set once the founder must no longer return to its earlier experiment.
+        trains: Whether the founder will train although this start has no learner.
+    """
 
-    if draft is not None:
+    home: Home
+    setup: MemberSetup
+    draft: Manifest | None
+    stated: Draft | None
+    departure: _Departure | None
+    is_founded: trio.Event
+    trains: bool = False
+    _cofounders: Sequence[str] = ()
+    _on_ticket: Callable[[str, str], object] | None = None
+
+    def issue_tickets(self, cofounders: Sequence[str], on_ticket: Callable[[str, str], object] | None) -> None:
+        """Give each co-founder of a new swarm a ticket, and drop those that an interrupted call issued to others."""
+        self._cofounders = cofounders
+        self._on_ticket = on_ticket
+        records = FounderRecords(self.home.path, self.home.key)
+        for name in records.tickets.all().keys() - {*cofounders} if cofounders else ():
+            records.tickets.remove(name)
+        for name in cofounders:
+            records.issue(name)
+
+    async def run(self, reach: Reach, network: PeerNetwork | None) -> None:
+        """Do the missing steps. `network` is that of the founder's validator, if it has one."""
+        home, setup = self.home, self.setup
+        if self.draft is None and (home.path / INVITATION_FILE).exists():
+            return
+        records = FounderRecords(home.path, home.key)
+        terms = self.draft or load_manifest(setup.manifest)
+        async with AsyncExitStack() as stack:
+            session = None
+            if len(terms.founders) > 1:
+                host, tls = await stack.enter_async_context(open_ticket_port(home, setup.options, reach, network))
+                assert tls is not None
+                session = FoundingSession(setup.manifest, records, terms, self._describe(records, terms), setup.report)
+                stack.enter_context(session.serving(tls.relay))
+                if self._on_ticket is not None and self._cofounders:
+                    tickets = records.tickets.all()
+                    for name in self._cofounders:
+                        self._on_ticket(
+                            name, format_ticket(tickets[name], terms.name, home.key, host.multiaddrs(), home.path)
+                        )
+                    terms = replace(terms, founders=await session.wait_for_keys())
+            if self.draft is not None:
+                if session is None:
+                    records.roster.adopt_rule(terms)
+                await self._deploy(records, terms, session)
+            if not (home.path / INVITATION_FILE).exists():
+                terms = load_manifest(setup.manifest)
+                with_names(
+                    names_file(setup.manifest), {f"0x{home.key.address.hex()}": NodeSettings.load(home.path).name}
+                )
+                max_weight = MAX_MEMBER_AGGREGATION_WEIGHT if self._trains else 0
+                await retry_until_chain_reachable(
+                    lambda: invite_founder(records, terms, home.path, max_weight, session)
+                )
+
+    @property
+    def _trains(self) -> bool:
+        return self.trains or self.setup.options.learner is not None
+
+    def _describe(self, records: FounderRecords, terms: Manifest) -> Proposal:
+        cofounders = self._cofounders
+        if self.draft is None and not other_experiments(self.home.path):  # The first founding was interrupted.
+            cofounders = [name for name, issued in records.tickets.all().items() if issued.address in terms.founders]
+        return Proposal(current_experiment(self.home.path), 0, self.home.path / INITIAL_MODEL_FILE, cofounders)
+
+    async def _deploy(self, records: FounderRecords, draft: Manifest, session: FoundingSession | None) -> None:
+        home, setup, departure = self.home, self.setup, self.departure
+        start = None if departure is None else departure.start
+        plan = None
+
+        def write(founded: Founded) -> None:
+            if not self._trains:
+                records.sign(HelpingFounder(founded.manifest.contract))
+            if self.stated is not None:
+                records.sign(record_stated_settings(self.stated, founded.manifest.contract))
+            if plan is not None:
+                sign_handover(records, plan, founded.manifest)
+            if departure is not None:
+                _record_departure(records, departure, founded.manifest, current_experiment(home.path))
+            write_file_readable_by_others(setup.manifest, render(founded.manifest))
+            if start is not None:
+                self.is_founded.set()  # If the old swarm ran again, this one would later resume from an outdated model.
+                setup.report(start.news)
+
         model = home.path / INITIAL_MODEL_FILE
         async with open_content_store(setup.options.content, home) as store:
             if start is not None:
                 best = start.best_file and find_experiment_files(home.path, start.experiment) / start.best_file
                 rule = rule_from_draft(draft.rule)
                 plan = await trio.to_thread.run_sync(store_best_model, start.plan, best, model, rule, store)
-            await retry_until_chain_reachable(lambda: deploy_experiment(home, draft, model, store, write))
-    if not (home.path / INVITATION_FILE).exists():
-        terms = load_manifest(setup.manifest)
-        with_names(names_file(setup.manifest), {f"0x{home.key.address.hex()}": NodeSettings().name})
-        max_weight = 0 if setup.options.learner is None else MAX_MEMBER_AGGREGATION_WEIGHT
-        await retry_until_chain_reachable(lambda: invite_founder(records, terms, home.path, max_weight))
+            await retry_until_chain_reachable(lambda: deploy_experiment(home, draft, model, store, write, session))
 
 
 def _record_departure(records: FounderRecords, departure: _Departure, terms: Manifest, name: str) -> None:

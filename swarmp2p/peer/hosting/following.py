@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import TypeAlias
 
@@ -11,7 +11,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.home import Home
-from swarmp2p.common.state_files import read_saved_command_state
+from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
@@ -26,13 +26,13 @@ from swarmp2p.peer.hosting.experiments import Restart
 from swarmp2p.peer.hosting.founder_contact import (
     DOUBT_CHECK_INTERVAL,
     FounderOutdated,
+    FounderProposes,
     FounderRunsOtherExperiment,
     ask_for_standing,
 )
 from swarmp2p.peer.hosting.home_description import HomeDescription
 from swarmp2p.peer.hosting.node_settings import DEVICE_STATE_FILE
 from swarmp2p.peer.hosting.own_history import OwnHistory, is_on_embedded_chain, lacks_merge
-from swarmp2p.peer.hosting.roster_exchange import verify_roster
 from swarmp2p.peer.learner import LearnerThread
 
 _log = logging.getLogger(__name__)
@@ -41,6 +41,7 @@ FOUNDER_START_TIMEOUT = 30.0
 """Seconds for which a member waits for the answer of a founder whose chain it has just read."""
 _POLL_INTERVAL = 0.5
 _MAX_QUIET_INQUIRIES = 10
+_NO_CONTRACT_YET = b""
 
 StageMove: TypeAlias = Callable[[Home, str, LearnerThread | None], Awaitable[str | None]]
 """`joining.stage_move` for one member's setup."""
@@ -48,6 +49,11 @@ StageMove: TypeAlias = Callable[[Home, str, LearnerThread | None], Awaitable[str
 
 def allows_validator(home: Path) -> bool:
     return read_saved_command_state(home / DEVICE_STATE_FILE).get("allows_validator") is True
+
+
+def set_allows_validator(home: Path, *, allows: bool) -> None:
+    if allows != allows_validator(home):
+        update_command_state(home / DEVICE_STATE_FILE, lambda state: state | {"allows_validator": allows})
 
 
 class Follower:
@@ -92,12 +98,16 @@ class Follower:
         async with self._lock:
             try:
                 answer = await ask_for_standing(self._home, self._terms, roster.current, is_observer=self._is_observer)
+            except FounderProposes as proposal:
+                with suppress(PeerUnreachable):  # Other founders have yet to sign.
+                    await self._follow(proposal.name, _NO_CONTRACT_YET)
+                raise
             except FounderOutdated as error:
                 if not error.is_recovering:
                     self._warn(str(error))
                 raise
             except FounderRunsOtherExperiment as other:
-                await trio.to_thread.run_sync(roster.add, verify_roster(other.entries, roster.founder))
+                await trio.to_thread.run_sync(roster.add, roster.verify(other.entries))
                 if self._stage_move is not None and other.contract in roster.current.successors(self._terms.contract):
                     await self._follow(other.name, other.contract)
                 else:
@@ -122,9 +132,13 @@ class Follower:
                 self._home, name, None if self.context is None else self.context.site.learner
             )
         except (ConfigError, InvitationRefused, SchemaMismatch) as error:
-            if not isinstance(error, ConfigError):  # The founder can mend the others, as by renewing the membership.
+            # The founder can fix a `ConfigError`, as by renewing the membership, and can change a proposal.
+            if contract != _NO_CONTRACT_YET and not isinstance(error, ConfigError):
                 self._declined.add(contract)
-            self._warn(f"This member does not follow the founder's order for the experiment {name!r}: {error}")
+            if contract == _NO_CONTRACT_YET:
+                self._warn(f"This founder has not signed the terms of the next contract: {error}")
+            else:
+                self._warn(f"This member does not follow the founder's order for the experiment {name!r}: {error}")
             return
         if self.context is not None:
             await self.context.hooks.prepare_to_restart()

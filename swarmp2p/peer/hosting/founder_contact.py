@@ -65,8 +65,20 @@ class FounderOutdated(PeerUnreachable):
         self.is_recovering = is_recovering
         super().__init__(
             "The founder lacks rounds that this member has recorded, as it does when restored from an older backup.",
-            "This member keeps its model, and waits. Run `swarmp2p fleet --recover` at the founder.",
+            "This member keeps its model, and waits. Run `swarmp2p fleet --recover` at the founder. In a project, the "
+            "command is `swarmp2p open --recover`.",
         )
+
+
+class FounderProposes(FounderOutdated):
+    """The host's answer to a co-founder whose signatures it needs for the next contract of the experiment `name`.
+
+    As in a recovery, the member waits without a warning, and soon asks again.
+    """
+
+    def __init__(self, name: str) -> None:
+        super().__init__(is_recovering=True)
+        self.name = name
 
 
 def find_founder(home: Path, manifest: Manifest) -> InvitationTicket:
@@ -100,6 +112,7 @@ async def ask_for_standing(
         NotAMember: If the founder has revoked this member.
         PeerUnreachable: If the founder does not answer.
         FounderOutdated: If the founder has to recover first. It then has this member's history.
+        FounderProposes: If the founder waits for this co-founder's signatures.
         FounderRunsOtherExperiment: If the founder has left this swarm for another one.
         ConfigError: If the founder refuses the request, or its answer is invalid.
     """
@@ -125,6 +138,8 @@ async def ask_for_standing(
         standing = Standing(response.standing)
     except ValueError as error:
         raise ConfigError(f"The founder's answer about this membership is invalid: {error!s:.100}.") from None
+    if response.proposes:
+        raise FounderProposes(response.proposes)
     if standing is Standing.STRANGER:
         raise PeerUnreachable("The founder has only just learned of this member.")
     if standing is Standing.REVOKED:

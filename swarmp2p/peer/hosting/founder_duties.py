@@ -35,6 +35,23 @@ from swarmp2p.peer.status.status_text import LogReminderSchedule
 _log = logging.getLogger(__name__)
 
 
+async def keep_members_recorded(ctx: Context, records: FounderRecords, exchange: RosterExchange) -> None:
+    """Call `FounderRecords.record_members` whenever the contract's members change, until cancelled."""
+    recorded = None
+    while True:
+        view = ctx.view
+        if (members := [(member.owner, member.term) for member in view.members]) != recorded:
+            try:
+                await trio.to_thread.run_sync(records.record_members, view, ctx.hooks.member_names())
+            except (SwarmError, OSError) as error:
+                _log.warning("Could not update the swarm's roster: %s (retrying)", error)
+                await trio.sleep(RETRY_DELAY)
+                continue
+            recorded = members
+            exchange.apply()
+        await trio.sleep(CHECK_INTERVAL)
+
+
 class FounderDuties:
     """A background task that renews memberships, and follows each order until the contract shows its effect.
 

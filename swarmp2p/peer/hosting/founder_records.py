@@ -1,6 +1,7 @@
-"""Everything that a sole founder decides about its members. It works on a home, whether or not a peer is running there.
+"""Everything that a founder decides about its members. It works on a home, whether or not a peer is running there.
 
-The decisions go into the roster. Only the tickets' secrets and limits stay in files of their own.
+The decisions go into the roster, where they count once a quorum of the founders has signed them. Only the tickets' secrets
+and limits stay in files of their own, at the host.
 """
 
 import logging
@@ -13,6 +14,7 @@ from typing import Unpack
 
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
+from swarmp2p.control.terms.pending_decisions import find_same_decision
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import (
     CONTINUE,
@@ -41,7 +43,11 @@ from swarmp2p.core.types import Address, Phase, StopReason
 from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.keywords import TicketKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBERSHIP_DAYS
+from swarmp2p.peer.hosting.ticket_messages import (
+    MAX_MEMBER_AGGREGATION_WEIGHT,
+    MAX_MEMBERSHIP_DAYS,
+    MEMBER_NAME_PATTERN,
+)
 from swarmp2p.peer.hosting.ticket_planning import plan_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 
@@ -54,14 +60,14 @@ class FounderRecords:
     Args:
         home: The founder's home.
         key: The founder's key.
-        roster: The home's roster, if it is open already.
+        roster: The home's roster, if it is open already. A co-founder must pass it.
         now: Returns the chain's Unix time.
     """
 
     def __init__(
         self, home: Path, key: Key, roster: RosterFile | None = None, now: Callable[[], float] | None = None
     ) -> None:
-        self._home = home
+        self.home = home
         self.key = key
         self._now = now or time.time
         self.roster = roster or RosterFile(home, key.address)
@@ -69,7 +75,12 @@ class FounderRecords:
         self.has_validators = bool(NodeSettings.load(home).genesis)
 
     def sign(self, *facts: Fact) -> None:
-        self.roster.sign(facts, self.key)
+        """Sign facts. For a decision that is pending already, this founder's signature is added to that one."""
+        roster = self.roster.current
+        pending = {fact: entry for fact in facts if (entry := find_same_decision(fact, roster)) is not None}
+        self.roster.sign([fact for fact in facts if fact not in pending], self.key)
+        if pending:
+            self.roster.endorse(pending.values(), self.key)
 
     # Tickets
 
@@ -106,6 +117,34 @@ class FounderRecords:
         """Record that a ticket's holder has accepted the terms, so that its membership starts now."""
         self.sign(build_admission(issued, int(self._now())))
 
+    def admit_founders(self, terms: Manifest) -> None:
+        """Admit the founders of a new swarm with co-founders, who have used their tickets by signing its terms."""
+        own = IssuedInvitationTicket(
+            NodeSettings().name, MAX_MEMBERSHIP_DAYS, MAX_MEMBER_AGGREGATION_WEIGHT, holder=self.key.address.hex()
+        )
+        now = int(self._now())
+        admissions = [build_admission(issued, now) for issued in self.tickets.all().values() if issued.address]
+        admissions.append(replace(build_admission(own, now), ticket=own.holder))
+        waiting = {*terms.founders} - self.roster.current.admissions.keys()
+        self.sign(*(admission for admission in admissions if admission.key in waiting))
+
+    def record_members(self, view: View, names: Mapping[Address, str]) -> None:
+        """Copy the contract's memberships into the roster, in a swarm whose members invite newcomers themselves."""
+        roster = self.roster.current
+        now = int(self._now())
+        facts: list[Fact] = []
+        for member in view.members:
+            key, expires = member.owner, member.expires
+            if not member.status.enrolled or key in roster.revoked:
+                continue
+            if key not in roster.admissions:
+                name = name if MEMBER_NAME_PATTERN.fullmatch(name := names.get(key, "")) else f"0x{key.hex()[:8]}"
+                duration = max(0, expires - now)
+                facts.append(Admission(name, key, key.hex(), False, member.max_weight, duration, False, now, expires))
+            elif expires > roster.expiries[key]:
+                facts.append(Renewal(key, expires))
+        self.sign(*facts)
+
     # Members
 
     def require_known_names(self, names: Iterable[str]) -> None:
@@ -121,8 +160,16 @@ class FounderRecords:
     def revoke(self, names: Sequence[str]) -> None:
         """Refuse the tickets with these names and their holders for good. Raise `ConfigError` for an unknown name."""
         self.require_known_names(names)
+        self._require_others_than_host(names)
         tickets = self.tickets.all()
         self.sign(*(fact for name in names for fact in self._revocations(tickets, name)))
+
+    def _require_others_than_host(self, names: Sequence[str]) -> None:
+        if (name := self.roster.current.names.get(self.roster.founder)) in names:
+            raise ConfigError(
+                f"Cannot revoke {name}, because that founder answers the tickets and deploys the contracts.",
+                "To go on without it, create a new swarm with the last model as `initial_model`.",
+            )
 
     def _revocations(self, tickets: Mapping[str, IssuedInvitationTicket], name: str) -> list[Revocation]:
         facts = [Revocation(name, item.key, item.ticket) for item in _admissions_named(self.roster.current, name)]
@@ -133,6 +180,7 @@ class FounderRecords:
     def replace(self, name: str, **options: Unpack[TicketKeywords]) -> IssuedInvitationTicket:
         """Implement `SwarmPeer.replace`."""
         self.require_known_names([name])
+        self._require_others_than_host([name])
         tickets = self.tickets.all()
         revocations = self._revocations(tickets, name)
         admitted = [admission for admission in self.roster.current.admissions.values() if admission.name == name]
@@ -157,11 +205,12 @@ class FounderRecords:
         """Let the members with these names run a validator, as soon as they allow it."""
         roster = self.roster.refresh()
         keys = {admission.key for name in names for admission in _admissions_named(roster, name)}
-        self.sign(*(SeatOffer(key, is_taken=False) for key in keys - roster.seated))
+        self.sign(*(SeatOffer(key, is_taken=False) for key in keys - roster.seated - {self.roster.founder}))
 
-    def give_seat(self, key: Address) -> None:
-        """Record that a member takes its seat. Its membership then has no end, as with a ticket that carries one."""
-        self.sign(SeatOffer(key, is_taken=True), Renewal(key, int(self._now() + MAX_MEMBERSHIP_DAYS * SECONDS_PER_DAY)))
+    def give_seat(self, key: Address, *, renews: bool = True) -> None:
+        """Record that a member takes its seat. With `renews`, its membership has no end, as if its ticket carried one."""
+        renewal = Renewal(key, int(self._now() + MAX_MEMBERSHIP_DAYS * SECONDS_PER_DAY))
+        self.sign(SeatOffer(key, is_taken=True), *([renewal] if renews else []))
 
     def extend(self, days: float) -> None:
         """Grant all present members at least `days` from now."""
@@ -170,7 +219,8 @@ class FounderRecords:
                 f"Invalid value for `days`: {days!r:.60}.", f"Pass a number of at most {MAX_MEMBERSHIP_DAYS:,}."
             )
         until = int(self._now() + days * SECONDS_PER_DAY)
-        self.sign(*(Renewal(admission.key, until) for admission in self.roster.refresh().current_admissions))
+        keys = {admission.key for admission in self.roster.refresh().current_admissions} - {self.roster.founder}
+        self.sign(*(Renewal(key, until) for key in keys))
 
     # Orders
 
@@ -254,7 +304,7 @@ class FounderRecords:
                 "model, call continue_swarm() or run `swarmp2p fleet --continue ROUNDS --home %s`",
                 self.roster.current.origin_of(contract).earlier_merges + rounds,
                 view.stop_reason.name.lower(),
-                self._home,
+                self.home,
             )
             return
         self.sign(RoundLimit(self._next_id(), contract, rounds, view.round if view.phase is Phase.STOPPED else 0))

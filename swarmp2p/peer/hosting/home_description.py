@@ -63,18 +63,40 @@ class HomeDescription:
 
     @property
     def follows_orders(self) -> bool:
-        """Whether the member has agreed to the revocations, renewals and stop that a sole founder may order."""
+        """Whether the member has agreed to the revocations, renewals and stop that the founders may order."""
         return self.role in (Role.FOUNDER, Role.TICKET_HOLDER)
+
+    @property
+    def has_roster(self) -> bool:
+        """Whether the member keeps the roster, with which it can follow to another contract.
+
+        A site that runs its validator for a consortium stays in its contract, which identifies the consortium.
+        """
+        return self.role is not Role.MANUAL and not self.holds_consortium_seat
+
+    @property
+    def is_host(self) -> bool:
+        """Whether the member is the founder that keeps the roster's records, and deploys the contracts."""
+        return self.role is Role.FOUNDER or (
+            self.has_roster and self.role is Role.PARTNER and bool(self.settings.partners)
+        )
+
+    @property
+    def has_listed_seats(self) -> bool:
+        """Whether the roster says who runs the chain's validators."""
+        if self.role is Role.PARTNER and self.settings.genesis:  # It does once a project has moved to validators.
+            return bool(read_saved_command_state(self.path / SEATS_FILE).get("genesis") == self.settings.genesis)
+        return self.follows_orders and bool(self.settings.genesis)
 
     @property
     def holds_listed_seat(self) -> bool:
         """Whether the member runs a validator because the founder has given it a seat."""
-        return self.follows_orders and bool(self.settings.validator_port)
+        return self.has_listed_seats and bool(self.settings.validator_port)
 
     @property
     def holds_consortium_seat(self) -> bool:
         """Whether the member's site runs a validator as one of the partners, behind the port of the site's service."""
-        return not self.follows_orders and bool(self.settings.validator_port)
+        return not self.has_listed_seats and bool(self.settings.validator_port)
 
 
 def describe_home(home: str | Path, manifest: str | Path) -> HomeDescription:
@@ -127,16 +149,19 @@ def _infer_role(
     is_partner = bool(settings.partners) or has(ACCEPTED_MEMBERSHIP_OFFER_FILE)
     if terms is not None and invitation is not None:
         is_among_founders = invitation.invite.invitee in terms.founders
+        hosts_roster = invitation.invite.invitee == terms.founders[0] and has(ROSTER_FILE)
         if not _invites_to(invitation, terms):
             # A later ticket has replaced the invitation, or the key was invited manually. Only the first leaves duties.
             if not (has_joined and record_path(home, terms).exists() and len(terms.founders) == 1):
                 return Role.MANUAL
-        elif is_among_founders and not has(NODE_SETTINGS_FILE) and (has(BUILTIN_BLOCKCHAIN_DIR) or has(ROSTER_FILE)):
+        elif is_among_founders and not has(NODE_SETTINGS_FILE) and (has(BUILTIN_BLOCKCHAIN_DIR) or hosts_roster):
             raise lost_file_error(home / NODE_SETTINGS_FILE)
         elif not (has_joined or is_partner or is_among_founders):
             has_joined = _has_traces_of_ticket(home, manifest, terms)
-    if settings.listen and not is_partner and _has_sole_founder(terms, invitation):
+    if settings.listen and not is_partner and _is_first_founder(home, terms, invitation):
         return Role.FOUNDER
+    if is_partner and terms is not None and len(terms.founders) > 1 and terms.program is not None:
+        return Role.PARTNER
     if has_joined:
         return Role.TICKET_HOLDER
     return Role.PARTNER if is_partner else Role.MANUAL
@@ -169,11 +194,13 @@ def _invites_to(invitation: Invitation, terms: Manifest) -> bool:
     return (invitation.chain_id, invitation.contract) == (terms.chain_id, terms.contract)
 
 
-def _has_sole_founder(terms: Manifest | None, invitation: Invitation | None) -> bool:
-    """Return whether the home's member founded the swarm alone. It invites itself just after founding."""
+def _is_first_founder(home: Path, terms: Manifest | None, invitation: Invitation | None) -> bool:
+    """Return whether the home's member has created the swarm. It gets its invitation just after founding."""
     if terms is None:
         return True
-    return len(terms.founders) == 1 and (invitation is None or invitation.invite.invitee == terms.founders[0])
+    if len(terms.founders) > 1 and terms.founders[0].hex() not in read_saved_command_state(home / ROSTER_FILE):
+        return False  # The founders have used the manual commands.
+    return invitation is None or invitation.invite.invitee == terms.founders[0]
 
 
 def find_manifest(home: str | Path) -> Path | None:

@@ -32,7 +32,7 @@ from swarmp2p.peer.chain.chain_watcher import ChainWatcher, retry_until_chain_re
 from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
-from swarmp2p.peer.hosting.approval import Approve
+from swarmp2p.peer.hosting.approval import Approve, is_approved
 from swarmp2p.peer.hosting.ending import refuse_merges_in_left_contracts
 from swarmp2p.peer.hosting.experiments import is_switch_unfinished, select_experiment
 from swarmp2p.peer.hosting.following import Follower, StageMove
@@ -46,6 +46,7 @@ from swarmp2p.peer.hosting.home_description import (
 )
 from swarmp2p.peer.hosting.home_repair import other_key_error, repair_home
 from swarmp2p.peer.hosting.invitees import read_invitees
+from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
 from swarmp2p.peer.hosting.membership import Membership, fetch_renewal, watch_slow_start
 from swarmp2p.peer.hosting.migration import migrate_home
@@ -79,7 +80,6 @@ _log = logging.getLogger(__name__)
 CHAIN_LINGER_SECONDS = 5.0
 """The longest time for which the host of a stopped swarm's chain waits for the other members to read the last block."""
 _DISCONNECT_POLL_INTERVAL = 0.1
-_TICKET_SERVER_DELAY = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +109,7 @@ class MemberSetup:
     ends_training: bool = False
     stage_move: StageMove | None = None
     hooks: PeerHooks = field(default_factory=PeerHooks)
+    _answers: dict[object, bool] = field(default_factory=dict)
 
     @classmethod
     def of(
@@ -117,6 +118,17 @@ class MemberSetup:
         """Apply the defaults, which include a manifest inside the home."""
         path = expand_user(manifest or expand_user(options.home) / MANIFEST_FILE)
         return cls(options, path.absolute(), report or _log.info)
+
+    async def approves(self, terms: Terms) -> bool:
+        """Return the site's answer. A co-founder meets the same terms several times, but is asked once."""
+        if self.approve is None:
+            return True
+        manifest = terms.manifest
+        urls = tuple(node for node in manifest.rpc if "://" in node)
+        question = manifest.digest, urls, terms.name, terms.days, terms.max_weight, terms.seat, terms.validators
+        if len(manifest.founders) == 1 or question not in self._answers:
+            self._answers[question] = await is_approved(self.approve, terms)
+        return self._answers[question]
 
 
 @dataclass(slots=True)
@@ -202,14 +214,16 @@ async def open_member(setup: MemberSetup) -> AsyncIterator[HostedMember]:
 
 @asynccontextmanager
 async def start_member(
-    home: Home, setup: MemberSetup, on_chain_ready: Callable[[], Awaitable[None]] | None = None
+    home: Home,
+    setup: MemberSetup,
+    on_chain_ready: Callable[[Reach, PeerNetwork | None], Awaitable[None]] | None = None,
 ) -> AsyncIterator[HostedMember]:
     """Start the chain, the validator, the network, the tickets and the orders that a home calls for.
 
     Args:
         home: The locked home.
         setup: The caller's choices.
-        on_chain_ready: Founds the swarm. The manifest must exist once it has returned.
+        on_chain_ready: Founds the swarm, given the validator's network if there is one. It must leave a manifest.
     """
     description = describe_home(home.path, setup.manifest)
     if not setup.is_errand:
@@ -221,9 +235,13 @@ async def start_member(
     options = _with_stored_options(setup.options, description, home)
     roster = _open_roster(home, description)
     seats = None
-    if settings.genesis and description.follows_orders:
+    if description.has_listed_seats:
         seats = Seats(home.path, Genesis.parse(settings.genesis), roster)
-    await trio.to_thread.run_sync(store_listed_relays, home.path, roster.current)
+    is_host = description.is_host and roster.founder == home.key.address
+    if description.follows_orders:
+        await trio.to_thread.run_sync(store_listed_relays, home.path, roster.current)
+    elif setup.approve is None:  # A site that reviews what it runs stays in its contract.
+        setup = replace(setup, stage_move=None)
     reach = _open_reach(home, description, options)
     network = validator = follower = None
     has_started = trio.Event()
@@ -234,7 +252,7 @@ async def start_member(
         discover = partial(reach.discover_locally, setup.manifest, seats.occupied if seats else ())
         if uses_mdns and is_founded:  # Those who serve the chain may have moved.
             await stack.enter_async_context(discover())
-        if description.role is Role.TICKET_HOLDER:
+        if description.has_roster and not is_host:
             follower = Follower(home, load_manifest(setup.manifest), description, roster, setup.stage_move)
             has_seat = description.holds_listed_seat
             await stack.enter_async_context(
@@ -250,12 +268,14 @@ async def start_member(
             seat = _take_seat(home, replace(setup, options=options), reach, seats, roster, settings.validator_port)
             network, validator = await stack.enter_async_context(seat)
         if on_chain_ready is not None:
-            await on_chain_ready()
+            await on_chain_ready(reach, network)
             description = describe_home(home.path, setup.manifest)
             options = replace(options, invitation=description.invitation)
         if uses_mdns and not is_founded:
             await stack.enter_async_context(discover())
         terms = load_manifest(setup.manifest)
+        if description.has_roster:
+            await trio.to_thread.run_sync(roster.adopt_rule, terms)
         if validator is not None:
             stack.push_async_callback(validator.retire_if_removed, terms.contract)
             terms = _point_manifest_at(validator.node.url, terms, setup.manifest)
@@ -269,7 +289,7 @@ async def start_member(
         opening = open_resources(home, terms, options, reach, network, fallbacks(), roster)
         async with nullcontext() if follower is None else follower.explaining_wrong_chain():
             resources = await stack.enter_async_context(opening)
-        if description.role is Role.FOUNDER and description.hosts_chain:
+        if is_host and description.hosts_chain:
             refuse_merges_in_left_contracts(resources.tls, roster.current, terms.contract, leaves=setup.ends_training)
         if follower is not None:
             await follower.wait_for_own_history(resources.contract)
@@ -289,14 +309,14 @@ async def start_member(
                 nursery.start_soon(seats.keep_current, context, lambda: contract.rpc.fall_back_to(fallbacks()))
             if validator is not None:
                 nursery.start_soon(validator.follow_departures, context)
-            if description.role is Role.FOUNDER:
+            if description.role is Role.PARTNER and not setup.is_errand:
+                _warn_of_unanswered_tickets(context)
+            if is_host:
                 await _start_founder(member, nursery, setup, seats)
             elif follower is not None:
-                member.membership = Membership(context)
+                member.membership = Membership(context, follows_orders=description.follows_orders)
                 ask_founder = follower.ask if validator is None else partial(validator.watch_inquiry, follower.ask)
                 await member.membership.start_as_member(nursery, follower, ask_founder, setup.approve)
-            elif description.role is Role.PARTNER:
-                nursery.start_soon(_warn_of_unanswered_tickets, context)
             yield member
             nursery.cancel_scope.cancel()
 
@@ -331,14 +351,18 @@ async def _start_founder(member: HostedMember, nursery: trio.Nursery, setup: Mem
 
     ctx = member.context
     ctx.stored_models.first_model_file = member.description.path / INITIAL_MODEL_FILE
-    member.membership = Membership(ctx)
+    follows_orders = member.description.follows_orders
+    member.membership = Membership(ctx, follows_orders=follows_orders)
     can_restart = setup.stage_move is not None
     records = await member.membership.start_as_founder(nursery, setup.report, setup.rounds, can_restart=can_restart)
     if not setup.is_errand and ctx.clock() < ctx.experiment.paused_until:  # The founder has come back to this swarm.
         await trio.to_thread.run_sync(records.pause, ctx.manifest.contract, 0)
-    member.tickets = _answer_tickets(ctx, setup, records, member.membership.exchange, seats)
-    if member.tickets is not None and can_restart:
-        recovery = Recovery(ctx, records, member.tickets.histories, setup.report, rounds=setup.rounds)
+    if (server := _answer_tickets(ctx, setup, records, member.membership.exchange, seats)) is None:
+        return
+    server.answers_tickets = follows_orders
+    member.tickets = server if follows_orders else None
+    if can_restart:
+        recovery = Recovery(ctx, records, server.histories, setup.report, rounds=setup.rounds)
         nursery.start_soon(recovery.run)
 
 
@@ -359,9 +383,9 @@ async def keep_validating(home: Home, setup: MemberSetup) -> AsyncIterator[None]
 
 
 def _open_roster(home: Home, description: HomeDescription) -> RosterFile:
-    if description.role is Role.FOUNDER:
+    if description.role is Role.FOUNDER or (description.is_host and not description.manifest.exists()):
         return RosterFile(home.path, home.key.address)
-    if description.role is Role.TICKET_HOLDER:
+    if description.has_roster:
         return RosterFile(home.path, load_manifest(description.manifest).founders[0])
     return RosterFile()
 
@@ -409,7 +433,7 @@ def _open_reach(home: Home, description: HomeDescription, options: PeerOptions) 
 
 
 def _warn_if_swarm_had_stopped(description: HomeDescription) -> None:
-    if read_last_phase(description.path) == "stopped":
+    if description.follows_orders and read_last_phase(description.path) == "stopped":
         _log.warning(
             "This swarm has already finished, and load_weights(%r) reads its model. The peer waits for the "
             "blockchain, usually at the founder, in case the members have reopened the swarm. Start the founder, or "
@@ -445,9 +469,8 @@ def _answer_tickets(
     return server
 
 
-async def _warn_of_unanswered_tickets(context: Context) -> None:
-    """Warn unless a command has attached the project's ticket server, which offers the script and so lies above the peer."""
-    await trio.sleep(_TICKET_SERVER_DELAY)
+def _warn_of_unanswered_tickets(context: Context) -> None:
+    """Warn unless an extension has attached the project's ticket server, which also offers the script."""
     if context.tls is None or context.tls.relay.desk is None:
         with suppress(SwarmError, OSError):
             if names := unused_ticket_names(context.site.home.path, context.view):

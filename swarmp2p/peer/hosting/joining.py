@@ -31,13 +31,15 @@ from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
+from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.program import VALIDATOR_DIR, Genesis, find_program, require_program
 from swarmp2p.core.config import UNLIMITED_ROUNDS, with_swarm_facts
 from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable, contains_secret
 from swarmp2p.core.tensor_schema import MAX_SAFETENSORS_HEADER_BYTES, ModelFileSchema, parse_schema
+from swarmp2p.core.types import NO_ADDRESS
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.peer.files.roster_file import RosterFile
-from swarmp2p.peer.hosting.approval import is_approved, read_approved_rounds, record_approval
+from swarmp2p.peer.hosting.approval import read_approved_rounds, record_approval
 from swarmp2p.peer.hosting.experiments import (
     enter_staged_experiment,
     has_experiment,
@@ -46,7 +48,7 @@ from swarmp2p.peer.hosting.experiments import (
     read_followed_experiments,
     select_experiment,
 )
-from swarmp2p.peer.hosting.following import allows_validator
+from swarmp2p.peer.hosting.following import allows_validator, set_allows_validator
 from swarmp2p.peer.hosting.founder_contact import NO_SECRET, find_founder
 from swarmp2p.peer.hosting.home_description import describe_home, is_manifest_of, remember_role
 from swarmp2p.peer.hosting.home_repair import repair_home
@@ -68,7 +70,6 @@ from swarmp2p.peer.hosting.offered_terms import (
     require_swarm_on_chain,
 )
 from swarmp2p.peer.hosting.own_history import is_on_embedded_chain
-from swarmp2p.peer.hosting.roster_exchange import verify_roster
 from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.stored_role import Role, lost_file_error, require_no_lost_file
 from swarmp2p.peer.hosting.ticket_messages import (
@@ -86,6 +87,8 @@ _log = logging.getLogger(__name__)
 
 INITIAL_RETRY_DELAY, MAX_RETRY_DELAY = 0.5, 10.0
 """The first and the longest delay in seconds between attempts to reach the founder."""
+_MAX_PROPOSAL_STEPS = 30
+"""The requests in a row with which a co-founder follows a proposal, before it falls back to the usual delays."""
 
 
 @asynccontextmanager
@@ -129,8 +132,7 @@ async def prepare_home(
             None if ticket is None or (is_ticket_file(ticket) and not os.path.exists(ticket)) else _parse_ticket(ticket)
         )
         await redeem_ticket(known or find_founder(path, load_manifest(setup.manifest)), setup, experiment)
-    if allow_validator != allows_validator(path):
-        update_command_state(path / DEVICE_STATE_FILE, lambda state: state | {"allows_validator": allow_validator})
+    set_allows_validator(path, allows=allow_validator)
     remember_role(path, load_manifest(setup.manifest), Role.TICKET_HOLDER)
     if setup.options.learner is not None:
         require_trainer(path)
@@ -187,7 +189,7 @@ def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) ->
 
 
 def _has_joined(home: Path, manifest: Path) -> bool:
-    """Return whether a home has the manifest of a sole founder's swarm, and that founder's invitation to it."""
+    """Return whether a home has the manifest of a swarm with tickets, and an invitation to it."""
     if not (manifest.exists() and (home / INVITATION_FILE).exists()):
         return False
     description = describe_home(home, manifest)
@@ -292,7 +294,12 @@ def _store_offer(
     """
     invitation = _find_invitation(offer, home.key)
     roster = RosterFile(home.path, ticket.address)
-    roster.add(verify_roster(offer.roster, ticket.address))
+    if previous is not None or roster.current.admissions:
+        roster.add(roster.verify(offer.roster))
+        roster.current.rule.require_kept_by(own, roster.current.revoked)
+    else:
+        roster.adopt_rule(own)
+        roster.add(roster.verify(offer.roster))
     is_staged = previous is not None and previous.contract != own.contract
     folder = prepare_staging(home.path, offer.experiment, own.contract) if is_staged else home.path
     has_other_chain = previous is not None and previous.chain_id != own.chain_id
@@ -306,7 +313,7 @@ def _store_offer(
         return
     with suppress(ConfigError):  # The names are only for display.
         with_names(names_file(setup.manifest), offer.names)
-    if setup.approve is not None:
+    if setup.approve is not None and describe_home(home.path, setup.manifest).role is not Role.PARTNER:
         record_approval(home.path, own.contract, own.max_rounds)
     used = {} if ticket.secret == NO_SECRET else {"ticket": hashlib.sha256(ticket.secret).hexdigest()}
     update_command_state(home.path / DEVICE_STATE_FILE, lambda state: state | used)
@@ -343,41 +350,124 @@ async def _negotiate(
 
     `previous` is the experiment that the member leaves, and `running` its learner there. `attempt` makes each request.
     """
-    takes_seat = allows_validator(home.path) and find_program() is not None
     async with AsyncExitStack() as stack:
         founder = TicketClient(ticket, home.key, stack)
-        parser = OfferedTermsParser(ticket)
+        negotiation = _Negotiation(founder, ticket, home, setup, experiment, previous, running)
+        terms = await attempt(negotiation.review)
+        offer = await attempt(negotiation.accept)
+    if negotiation.verify(offer) != terms:
+        raise ConfigError("The founder changed the terms while this member was joining.", CONTACT_INVITER_HINT)
+    return offer, terms
 
-        async def step(**decision: bool) -> MembershipOffer:
-            offer = await founder.step(observer=setup.options.learner is None, seat=takes_seat, **decision)
-            if experiment not in (None, name := offer.experiment or DEFAULT_EXPERIMENT):
-                raise PeerUnreachable(
-                    f"The founder runs the experiment {name!r}, and not {experiment!r}.",
-                    "Check the name, or wait until the founder has started it.",
-                )
-            return offer
 
-        offer = await attempt(step)
-        terms = _verify_terms(offer, parser.parse(offer.terms), ticket)
-        if offer.seat and previous is not None and not (takes_seat or (home.path / VALIDATOR_DIR).exists()):
+class _Negotiation:
+    """One member's requests for a place in one swarm. Each method may be repeated. See `_negotiate` for the arguments."""
+
+    def __init__(
+        self,
+        founder: TicketClient,
+        ticket: InvitationTicket,
+        home: Home,
+        setup: MemberSetup,
+        experiment: str | None,
+        previous: Manifest | None,
+        running: LearnerThread | None,
+    ) -> None:
+        self._founder = founder
+        self._ticket = ticket
+        self._home = home
+        self._setup = setup
+        self._experiment = experiment
+        self._previous = previous
+        self._learner = None if setup.options.learner is None else running or setup.options.learner
+        self._parser = OfferedTermsParser(ticket)
+        self._takes_seat = allows_validator(home.path) and find_program() is not None
+        self._fitting_schema = b""
+
+    def verify(self, offer: MembershipOffer) -> Terms:
+        return _verify_terms(offer, self._parser.parse(offer.terms), self._ticket)
+
+    async def review(self) -> Terms:
+        """Return the terms of a swarm that suits this member, and that its site approves."""
+        offer = await self._step()
+        if offer.is_proposal:
+            offer = await self._sign_proposal(offer)
+        terms = self.verify(offer)
+        await self._require_consent(offer, terms)
+        return terms
+
+    async def accept(self) -> MembershipOffer:
+        offer = await self._step(yes=True)
+        if offer.waits_for and not offer.invitations:
+            raise PeerUnreachable(
+                f"This member's admission waits for the signature of {join_with_and(offer.waits_for)}.",
+                "A co-founder finds it with proposals() or `swarmp2p vote list`, and its peer must run.",
+            )
+        return offer
+
+    async def _step(self, **fields: Any) -> MembershipOffer:
+        offer = await self._founder.step(observer=self._learner is None, seat=self._takes_seat, **fields)
+        if self._experiment not in (None, name := offer.experiment or DEFAULT_EXPERIMENT):
+            raise PeerUnreachable(
+                f"The founder runs the experiment {name!r}, and not {self._experiment!r}.",
+                "Check the name, or wait until the founder has started it.",
+            )
+        return offer
+
+    async def _require_consent(self, offer: MembershipOffer, terms: Terms) -> None:
+        is_moving = self._previous is not None
+        if offer.seat and is_moving and not (self._takes_seat or (self._home.path / VALIDATOR_DIR).exists()):
             raise InvitationRefused(
                 "The founder asks this member to run a validator.", "Pass allow_validator=True to agree."
             )
-        await _require_suitable_terms(terms, setup, previous)
-        schema = await attempt(partial(_download_schema, founder, offer, terms.manifest))
-        await require_learner_fits(None if setup.options.learner is None else running or setup.options.learner, schema)
-        whole = replace(terms.manifest, max_rounds=min(offer.merges + terms.manifest.max_rounds, UNLIMITED_ROUNDS))
-        if setup.approve is not None and not await is_approved(setup.approve, replace(terms, manifest=whole)):
+        manifest = terms.manifest
+        await _require_suitable_terms(terms, self._setup, self._previous)
+        if manifest.schema != self._fitting_schema:
+            await require_learner_fits(self._learner, await _download_schema(self._founder, offer, manifest))
+            self._fitting_schema = manifest.schema
+        whole = replace(manifest, max_rounds=min(offer.merges + manifest.max_rounds, UNLIMITED_ROUNDS))
+        if not await self._setup.approves(replace(terms, manifest=whole)):
             with suppress(PeerUnreachable):
-                await step(declined=True)
+                await self._step(declined=True)
             raise InvitationRefused(
-                f"`approve` has not returned True for the terms of the swarm {terms.manifest.name!r}, so nothing was signed.",
+                f"`approve` has not returned True for the terms of the swarm {manifest.name!r}, so nothing was signed.",
                 "The ticket stays valid for this home directory.",
             )
-        offer = await attempt(partial(step, yes=True))
-    if _verify_terms(offer, parser.parse(offer.terms), ticket) != terms:
-        raise ConfigError("The founder changed the terms while this member was joining.", CONTACT_INVITER_HINT)
-    return offer, terms
+
+    async def _sign_proposal(self, offer: MembershipOffer) -> MembershipOffer:
+        """Do a co-founder's part in founding a contract, and return the offer to join it."""
+        from swarmp2p.peer.hosting.cofounder import Cofounder  # Small devices do without it.
+
+        home = self._home
+        cofounder = Cofounder(home.path, home.key, RosterFile(home.path, self._ticket.address), self._previous)
+        for _ in range(_MAX_PROPOSAL_STEPS):
+            if not offer.terms and not offer.waits_for:  # The host is completing the terms.
+                await trio.sleep(INITIAL_RETRY_DELAY)
+                offer = await self._step()
+                continue
+            if not offer.terms:
+                absent = join_with_and(offer.waits_for)
+                raise PeerUnreachable(
+                    f"The swarm's terms wait for {absent}.", "Each co-founder must pass its ticket to join()."
+                )
+            terms = self.verify(offer)
+            if home.key.address not in terms.manifest.founders[1:]:
+                raise ConfigError("The proposed swarm does not list this member as a founder.", CONTACT_INVITER_HINT)
+            await trio.to_thread.run_sync(cofounder.receive, offer, terms.manifest)
+            if not cofounder.list_unsent(offer):  # Otherwise, they may change the proposal.
+                is_unattended = self._previous is not None and self._setup.approve is None
+                if is_unattended and not await trio.to_thread.run_sync(cofounder.only_continues, terms):
+                    raise ConfigError(
+                        "The proposed terms, model, rounds or blockchain are new, so this co-founder has to approve them.",
+                        "Start it with join() and an `approve` function.",
+                    )
+                await self._require_consent(offer, terms)
+                await trio.to_thread.run_sync(cofounder.sign, offer, terms.manifest)
+            if not (unsent := cofounder.list_unsent(offer)):
+                await trio.sleep(INITIAL_RETRY_DELAY)
+            if not (offer := await self._step(roster=unsent)).is_proposal:
+                return offer
+        raise PeerUnreachable("This co-founder has signed, and waits for the others.", "Leave it running.")
 
 
 async def _retry[ResultT](ticket: InvitationTicket, request: Callable[[], Awaitable[ResultT]]) -> ResultT:
@@ -402,12 +492,13 @@ async def _retry[ResultT](ticket: InvitationTicket, request: Callable[[], Awaita
 
 def _verify_terms(offer: MembershipOffer, manifest: Manifest, ticket: InvitationTicket) -> Terms:
     """Check the founder's signature. The peer checks the manifest against the contract before it enrolls."""
-    if not manifest.founded or ticket.address not in manifest.founders:
+    if not manifest.founded or ticket.address != manifest.founders[0]:
         raise ConfigError("The sender of the ticket has not founded the swarm that it offers.", CONTACT_INVITER_HINT)
-    require_all_founders_signed(manifest, OFFERED_TERMS_NAME)
+    if not (offer.is_proposal and manifest.contract == NO_ADDRESS):
+        require_all_founders_signed(manifest, OFFERED_TERMS_NAME)
     if offer.genesis:
         require_swarm_on_chain(manifest, Genesis.parse(offer.genesis))
-    return Terms(manifest, offer.you, offer.days, offer.max_weight, offer.seat)
+    return Terms(manifest, offer.you, offer.days, offer.max_weight, offer.seat, offer.genesis or "")
 
 
 async def _require_suitable_terms(terms: Terms, setup: MemberSetup, previous: Manifest | None) -> None:

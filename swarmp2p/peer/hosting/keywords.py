@@ -28,6 +28,7 @@ class Terms:
         days: The duration of the membership.
         max_weight: The largest weight that the member may give its updates.
         seat: Whether the member will run one of the blockchain's validators.
+        validators: The identity of the blockchain if the members run it together, and otherwise an empty string.
     """
 
     manifest: Manifest
@@ -35,12 +36,18 @@ class Terms:
     days: float
     max_weight: int
     seat: bool
+    validators: str = ""
 
     def __str__(self) -> str:
         is_limited = self.max_weight < MAX_MEMBER_AGGREGATION_WEIGHT
         limit = f", with a weight of at most {self.max_weight:,}" if is_limited else ""
         own = f"You join as {self.name} for {self.days:g} days{limit}."
-        return "\n".join([*review(self.manifest), own + " This machine runs a validator." * self.seat, _ORDERS_TEXT])
+        if self.seat:
+            own += " This machine runs a validator."
+        lines = [*review(self.manifest), own, _ORDERS_TEXT]
+        if (founders := len(self.manifest.founders)) > 1:
+            lines.append(f"Such a request counts only if {self.manifest.k_invite} of the {founders} founders sign it.")
+        return "\n".join(lines)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +101,8 @@ class CreateKeywords(_HostingKeywords, total=False):
     epsilon: float
     initial_model: str | Path
     draft: str | Path | Mapping[str, Any]
+    cofounders: Sequence[str]
+    on_ticket: Callable[[str, str], object]
     validators: bool
     start_from: str | None
     recover: bool

@@ -39,7 +39,7 @@ from swarmp2p.peer.hosting.outdated_founder import (
     withdraw_finding,
 )
 from swarmp2p.peer.hosting.own_history import is_on_embedded_chain, lacks_merge
-from swarmp2p.peer.hosting.roster_exchange import MAX_ROSTER_MESSAGE_BYTES, RosterExchange, verify_roster
+from swarmp2p.peer.hosting.roster_exchange import MAX_ROSTER_MESSAGE_BYTES, RosterExchange
 from swarmp2p.peer.hosting.ticket_messages import (
     RECORD_UPLOAD,
     ROSTER_UPLOAD,
@@ -250,7 +250,7 @@ class MemberHistories:
             require_all_founders_signed(terms, "The member's manifest")
         except SwarmError as error:
             raise ValueError(error.args[0]) from None
-        if not terms.founded or terms.founders != ctx.manifest.founders:
+        if not terms.founded or not self._has_own_founders(terms):
             raise ValueError("the manifest is not that of one of this founder's swarms")
         terms = self._own.get(terms.contract, replace(terms, purpose_file=None, data_file=None, program_folder=None))
         key = terms.contract, terms.digest + terms.chain_id.to_bytes(8)
@@ -262,12 +262,16 @@ class MemberHistories:
         swarm.claims[member] = Merge(request.round, request.merges, bytes.fromhex(request.model))
         return swarm
 
+    def _has_own_founders(self, terms: Manifest) -> bool:
+        """A swarm that the backup lacks may have left out a revoked co-founder."""
+        own = self._own.get(terms.contract, self._ctx.manifest)
+        is_same_rule = (terms.founders[0], terms.k_invite) == (own.founders[0], own.k_invite)
+        return is_same_rule and {*terms.founders} <= {*own.founders}
+
     async def _verify(self, swarm: ReportedSwarm, name: str, upload: Path) -> None:
         if name == ROSTER_UPLOAD:
             entries = parse_untrusted_json(await trio.to_thread.run_sync(upload.read_bytes))
-            await self._exchange.merge(
-                await trio.to_thread.run_sync(verify_roster, entries, self._ctx.site.key.address)
-            )
+            await self._exchange.merge(await trio.to_thread.run_sync(self._ctx.site.roster.verify, entries))
         elif name == RECORD_UPLOAD:
             async with self._audit_lock:
                 path = upload.replace(upload.with_suffix(".jsonl"))

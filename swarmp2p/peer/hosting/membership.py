@@ -1,4 +1,4 @@
-"""The services around the roster that run beside the peer of a sole founder, or of a holder of its tickets."""
+"""The services around the roster that run beside the peer of a founder, or of a holder of its tickets."""
 
 import logging
 import time
@@ -15,13 +15,14 @@ from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.roster import Standing
+from swarmp2p.control.terms.roster_facts import RoundLimit
 from swarmp2p.core.errors import ConfigError, NotAMember, PeerUnreachable, SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.approval import Approve, read_approved_rounds, review_further_rounds
 from swarmp2p.peer.hosting.following import FOUNDER_START_TIMEOUT, Follower
 from swarmp2p.peer.hosting.founder_contact import FIRST_INQUIRY_DELAY, FounderOutdated, watch_standing
-from swarmp2p.peer.hosting.founder_duties import FounderDuties
+from swarmp2p.peer.hosting.founder_duties import FounderDuties, keep_members_recorded
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.member_notices import MemberNotices
 from swarmp2p.peer.hosting.membership_report import list_orders
@@ -46,14 +47,15 @@ class Membership:
     """The running services.
 
     Attributes:
-        records: The founder's records, or None at any other member.
+        records: The records of a founder whose members follow orders, and otherwise None.
+        follows_orders: False in a project, whose sites vote for themselves. The roster then serves only handovers.
     """
 
-    def __init__(self, ctx: Context) -> None:
+    def __init__(self, ctx: Context, *, follows_orders: bool = True) -> None:
         self._ctx = ctx
+        self.follows_orders = follows_orders
         self.exchange = RosterExchange(ctx)
         self.orders = OrderService(ctx)
-        self._notices = MemberNotices(ctx)
         self.records: FounderRecords | None = None
         self._follower: Follower | None = None
         self._has_waited_for_roster = False
@@ -63,7 +65,13 @@ class Membership:
     ) -> FounderRecords:
         """Start the services. `rounds` is the number of merged rounds that the founder's program asks for."""
         ctx = self._ctx
-        self.records = FounderRecords(ctx.site.home.path, ctx.site.key, ctx.site.roster, ctx.clock.read_in_any_thread)
+        notices = MemberNotices(ctx)
+        if not self.follows_orders:
+            records = self._open_records()
+            nursery.start_soon(keep_members_recorded, ctx, records, self.exchange)
+            await nursery.start(keep_spending_recorded, ctx, notices)
+            return records
+        self.records = self._open_records()
         if rounds is not None:
             own_rounds = rounds - ctx.experiment.origin.earlier_merges
             await trio.to_thread.run_sync(self.records.ask_for_rounds, ctx.manifest.contract, ctx.view, own_rounds)
@@ -71,10 +79,24 @@ class Membership:
         duties = FounderDuties(ctx, self.records, self.exchange, report, more_rounds)
         for service in (duties, self.orders):
             await nursery.start(service.run)
-        await nursery.start(keep_spending_recorded, ctx, self._notices)
+        await nursery.start(keep_spending_recorded, ctx, notices)
         nursery.start_soon(follow_relays, ctx)
-        nursery.start_soon(retire_relays, ctx, self._notices.relays, report)
+        nursery.start_soon(retire_relays, ctx, notices.relays, report)
         return self.records
+
+    def _open_records(self) -> FounderRecords:
+        site = self._ctx.site
+        return FounderRecords(site.home.path, site.key, site.roster, self._ctx.clock.read_in_any_thread)
+
+    def _start_as_cofounder(self, nursery: trio.Nursery) -> None:
+        from swarmp2p.peer.hosting.cofounder import keep_signing  # Small devices do without it.
+
+        ctx = self._ctx
+        if self.follows_orders:
+            self.records = self._open_records()
+        signing = partial(keep_signing, ctx.site.roster, ctx.site.key, ctx.manifest, ctx.domain)
+        now = ctx.clock.read_in_any_thread
+        nursery.start_soon(partial(signing, lambda: ctx.view, now, follows_orders=self.follows_orders))
 
     async def start_as_member(
         self, nursery: trio.Nursery, follower: Follower, ask_founder: AskFounder, approve: Approve | None
@@ -82,10 +104,15 @@ class Membership:
         ctx = self._ctx
         self._follower = follower
         follower.context = ctx
+        if ctx.store.me in ctx.manifest.founders:
+            self._start_as_cofounder(nursery)
+        nursery.start_soon(watch_standing, self._find_doubt, partial(self._inquire, ask_founder), self._expects_move)
+        if not self.follows_orders:
+            return
         ctx.experiment.approved_rounds = read_approved_rounds(ctx.site.home.path, ctx.manifest, approve)
+        MemberNotices(ctx)
         await nursery.start(self.orders.run)
         nursery.start_soon(follow_relays, ctx)
-        nursery.start_soon(watch_standing, self._find_doubt, partial(self._inquire, ask_founder), self._expects_move)
         if ctx.experiment.approved_rounds is not None:
             nursery.start_soon(review_further_rounds, ctx, approve)
         if ctx.view.phase is Phase.STOPPED:
@@ -107,7 +134,7 @@ class Membership:
 
     async def wait_for_roster(self) -> None:
         """Give a member that has just started a moment to learn of the founder's orders, such as one for more rounds."""
-        if self._follower is not None and not self._has_waited_for_roster:
+        if self.follows_orders and self._follower is not None and not self._has_waited_for_roster:
             self._has_waited_for_roster = True
             with trio.move_on_after(timeouts.adapt(STOPPED_SWARM_NEWS_TIMEOUT)):
                 await self.exchange.compared.wait()
@@ -123,8 +150,16 @@ class Membership:
     def expects_reopening(self) -> bool:
         """Return whether the swarm has stopped, but the founder has ordered it to continue."""
         ctx = self._ctx
-        if self._follower is not None and self._follower.is_left_behind:
+        if not self.follows_orders or (self._follower is not None and self._follower.is_left_behind):
             return False
+        proposed = ctx.site.roster.current.proposed(RoundLimit)
+        is_asked = any(
+            each.contract == ctx.manifest.contract and each.rounds > ctx.view.max_rounds for each in proposed
+        )
+        if (
+            is_asked and self.records is not None and ctx.view.phase is Phase.STOPPED
+        ):  # Only running founders can sign it.
+            return True
         if (order := find_order_to_continue(ctx)) is not None:
             return order.arg != ctx.experiment.refused_rounds
         is_stopped = ctx.view.phase is Phase.STOPPED

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 from swarmp2p.control.terms.ballot import votes_needed
 from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.pending_decisions import list_open_decisions
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP, Renewal, Revocation, VoteOrder
 from swarmp2p.core.chain_view import Member, View
@@ -47,11 +48,12 @@ class Order:
     """The progress of one of the founder's orders. `str` describes it in a sentence.
 
     Attributes:
-        action: "revoke", "renew", "stop", "rollback" or "continue".
+        action: "revoke", "renew", "stop", "rollback" or "continue", and while signatures are missing, "admit" or "seat".
         description: What was ordered, such as "revoke lathe".
         state: "pending", "done", or "cancelled" if a later order or the swarm's end has overtaken it.
         waits_for: What a pending order still needs, and otherwise None.
-        member: The name of the member to revoke, and otherwise None.
+        member: The name of the member to revoke or admit, and otherwise None.
+        proposal: While other founders have to sign the order, the ID with which they do so.
     """
 
     action: str
@@ -59,6 +61,7 @@ class Order:
     state: str
     waits_for: str | None = None
     member: str | None = None
+    proposal: str | None = None
 
     def __str__(self) -> str:
         progress = f"is {self.state}" if self.waits_for is None else f"waits for {self.waits_for}"
@@ -133,7 +136,13 @@ def list_orders(
     if _has_returned_to_best(roster, manifest.contract):
         votes.insert(0, Order(RETURN, _RETURN_DESCRIPTION, "done"))
     renewals = [report.describe_renewals()] if roster.facts(Renewal) else []
-    return [*report.describe_revocations(), *renewals, *votes, *report.describe_raised_limit()]
+    return [
+        *report.describe_revocations(),
+        *renewals,
+        *votes,
+        *report.describe_raised_limit(),
+        *report.describe_unsigned(),
+    ]
 
 
 def _has_returned_to_best(roster: Roster, contract: Address) -> bool:
@@ -144,7 +153,9 @@ def _has_returned_to_best(roster: Roster, contract: Address) -> bool:
 
 
 def describe_renewals(roster: Roster, manifest: Manifest, summary: TrainingSummary) -> Order:
-    return _OrderReport(roster, manifest, summary, None).describe_renewals()
+    report = _OrderReport(roster, manifest, summary, None)
+    unsigned = (order for order in report.describe_unsigned() if order.action == "renew")
+    return next(unsigned, None) or report.describe_renewals()
 
 
 class _OrderReport:
@@ -183,6 +194,14 @@ class _OrderReport:
         if due:
             return Order("renew", "renew the memberships", "pending", f"{self._list(due)} to reach the founder")
         return Order("renew", "renew the memberships", "done")
+
+    def describe_unsigned(self) -> Iterator[Order]:
+        for decision in list_open_decisions(self._roster, self._manifest, self._view):
+            others = [self._name(key) for key in self._manifest.founders if key not in decision.signers]
+            missing = decision.needed - len(decision.signers)
+            some = "" if missing == len(others) else f"{missing} of "
+            waits_for = f"{some}{list_first_names(others)} to sign {decision.id}"
+            yield Order(decision.action, decision.description, "pending", waits_for, decision.member, decision.id)
 
     def describe_raised_limit(self) -> Iterator[Order]:
         """Yield the order for more rounds, unless it has become one to vote."""

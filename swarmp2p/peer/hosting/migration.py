@@ -20,7 +20,9 @@ OLD_ORDERS_FILE = "orders.json"
 
 def migrate_home(home: Path, records: FounderRecords, contract: Address) -> None:
     """Move the used tickets and the orders for the swarm `contract` into the roster. This call blocks."""
-    admitted = records.roster.refresh().used_tickets
+    if records.roster.refresh().rule.cofounders:  # Only sole founders had orders and admitted members alone.
+        return
+    admitted = records.roster.current.used_tickets
     tickets = [issued for issued in records.tickets.all().values() if issued.address]
     _admit(records, (issued for issued in tickets if issued.used and issued.digest not in admitted))
     if not (orders := read_saved_command_state(home / OLD_ORDERS_FILE)):
@@ -38,6 +40,8 @@ def migrate_home(home: Path, records: FounderRecords, contract: Address) -> None
 
 def adopt_late_members(records: FounderRecords, enrolled: Collection[Address]) -> None:
     """Record the members that got their invitation before the migration, but have enrolled only since."""
+    if records.roster.current.rule.cofounders:
+        return
     unknown = {*enrolled} - records.roster.current.admissions.keys()
     _admit(records, (issued for issued in records.tickets.all().values() if issued.address in unknown))
 

@@ -76,6 +76,11 @@ class MoreRounds:
         order = find_order_to_continue(ctx)
         if limit is None or (order is not None and order.id > limit.id):
             return
+        proposed = ctx.site.roster.current.proposed(VoteOrder)  # The co-founders' peers sign that vote by themselves.
+        if any(
+            (each.contract, each.arg, each.ballot) == (limit.contract, limit.rounds, view.ballot) for each in proposed
+        ):
+            return
         is_over = view.round == self._stop_at_start or ctx.has_served_final_model
         keeps_head = view.best == view.head == ctx.contract_view.best
         if not (is_over or (keeps_head and view.judged_round == view.head_round)):
@@ -139,7 +144,9 @@ class MoreRounds:
         terms = succession.waiting_for(terms, succession.count_last_trainers(view, ctx.site.revoked))
         file = await trio.to_thread.run_sync(ctx.content.path, model.digest)
         self._report(f"The swarm continues from its {kind} model{_describe_round(model)}.")
-        await succession.hand_over(ctx, self._records, current_experiment(ctx.site.home.path), terms, file, plan)
+        await succession.hand_over(
+            ctx, self._records, current_experiment(ctx.site.home.path), terms, file, plan, self._report
+        )
 
 
 def _describe_round(model: ModelSummary) -> str:

@@ -1,7 +1,7 @@
 """How a member follows its founder's orders: it votes for them, and enrolls with its renewals.
 
-The contract knows only votes and invitations. That gives a sole founder no new power, since it could admit a majority
-of its own accounts.
+The contract knows only votes and invitations. That gives the founders no new power, since those who can sign an order
+could admit a majority of their own accounts.
 """
 
 import logging
@@ -50,7 +50,7 @@ class OrderService:
     """A background task that votes and enrolls as the roster says.
 
     Args:
-        ctx: The state of a peer whose swarm has one founder.
+        ctx: The state of a peer that follows orders.
     """
 
     def __init__(self, ctx: Context) -> None:

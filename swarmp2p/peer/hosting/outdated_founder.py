@@ -6,6 +6,7 @@ from swarmp2p.common.state_files import read_saved_command_state, update_command
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.peer.files.saved_models import Merge
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 
 OUTDATED_FILE = "outdated.json"
 RECOVERY_FOLDER = "recovery"
@@ -56,15 +57,19 @@ def has_nothing_to_continue(home: Path) -> bool:
 
 
 def outdated_error(home: Path) -> ConfigError:
+    is_project = bool(NodeSettings.load(home).partners)
+    command = "swarmp2p open --recover" if is_project else f"swarmp2p fleet --recover --home {home}"
     if has_nothing_to_continue(home):
         return ConfigError(
             f"The swarm has finished since this founder's backup. Its last model is now in {home / FINAL_MODEL_FILE}.",
-            f"To train further, restart the founder with more `rounds`, and run `swarmp2p fleet --recover --home {home}`.",
+            "To train further, create a new project from that model."
+            if is_project
+            else f"To train further, restart the founder with more `rounds`, and run `{command}`.",
         )
     return ConfigError(
         "This founder is out of date, as it is when restored from an older backup: its members have recorded training "
         "that it lacks.",
-        f"Run `swarmp2p fleet --recover --home {home}` to continue from the newest model that they can prove.",
+        f"Run `{command}` to continue from the newest model that they can prove.",
     )
 
 

@@ -13,13 +13,13 @@ from swarmp2p.common.file_names import INITIAL_MODEL_FILE
 from swarmp2p.common.files import link_or_copy, open_atomic_write
 from swarmp2p.control.audit.record import Record, record_path
 from swarmp2p.core.config import UNLIMITED_ROUNDS
-from swarmp2p.core.contract_events import Acquitted, Expelled
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.core.types import Address, StopReason
+from swarmp2p.core.types import StopReason
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.saved_models import Merge, write_exported_model
+from swarmp2p.peer.hosting.cofounder import find_expelled_in
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.handover import History, plan_handover
 from swarmp2p.peer.hosting.member_histories import MemberHistories, ReportedSwarm
@@ -112,6 +112,7 @@ class Recovery:
         keys = {*ctx.site.roster.current.admissions}
         if swarm.record is not None:
             keys |= {member.address for member in swarm.record.history.view.members if member.status.enrolled}
+            keys -= {*find_expelled_in(swarm.record)}
         return sorted(map(ctx.name_of, keys - self._histories.heard - ctx.site.revoked - {ctx.site.key.address}))
 
     async def _recover(self, swarm: ReportedSwarm, merge: Merge) -> None:
@@ -120,7 +121,7 @@ class Recovery:
         source = swarm.terms.contract
         history = None
         if swarm.record is not None:
-            self._records.revoke_expelled(_find_expelled(swarm.record))
+            self._records.revoke_expelled(find_expelled_in(swarm.record))
             await self._adopt_record(swarm, swarm.record)
             history = await trio.to_thread.run_sync(History.of_record, swarm.terms, swarm.record, merge.round)
         plan = plan_handover(swarm.terms, roster, history, merge, has_strict_votes=ctx.was_founded_strict)
@@ -156,7 +157,7 @@ class Recovery:
         view = ctx.view if swarm.record is None else swarm.record.history.view
         observers = {member.address for member in view.members if member.is_observer}
         trainers = len(self._histories.heard - ctx.site.revoked - observers) + ctx.site.trains
-        await hand_over(ctx, self._records, swarm.name, waiting_for(terms, trainers), model, plan)
+        await hand_over(ctx, self._records, swarm.name, waiting_for(terms, trainers), model, plan, self._report)
 
     def _warn_of_unproven_rounds(self, swarm: ReportedSwarm, merge: Merge, history: History | None) -> None:
         earlier = self._ctx.site.roster.current.earlier_training(swarm.terms.contract, swarm.terms.genesis).merges
@@ -208,8 +209,3 @@ class Recovery:
         path = self._ctx.site.home.path / FINAL_MODEL_FILE
         write_exported_model(model, path, rule_from_id(swarm.terms.rule), partial(link_or_copy, model, path))
         _log.warning("%s", mark_finished(self._ctx.site.home.path))
-
-
-def _find_expelled(record: Record) -> list[Address]:
-    verdicts = {event.address: event for event in record.history.records if isinstance(event, Expelled | Acquitted)}
-    return [key for key, event in verdicts.items() if isinstance(event, Expelled)]

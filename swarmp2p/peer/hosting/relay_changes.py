@@ -98,7 +98,9 @@ async def retire_relays(ctx: Context, confirmed: Mapping[Address, object], repor
     while (fact := ctx.site.roster.current.relays) is not None and fact.retiring:
         try:
             names = [
-                each.name for each in ctx.site.roster.current.current_admissions if confirmed.get(each.key) != fact.id
+                each.name
+                for each in ctx.site.roster.current.current_admissions
+                if confirmed.get(each.key) != fact.id and each.key != ctx.store.me
             ]
             names = names or await trio.to_thread.run_sync(
                 unused_ticket_names, ctx.site.home.path, ctx.view, ctx.site.roster

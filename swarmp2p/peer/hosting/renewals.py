@@ -2,19 +2,13 @@
 
 from collections.abc import Callable, Collection
 
-from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
+from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.core.chain_view import Member
 from swarmp2p.core.errors import InvitationRefused, MessageRefused
 from swarmp2p.core.types import Address
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.documents import DocumentType
-
-
-def sign_invitation(ctx: Context, member: Member, max_weight: int) -> Invitation:
-    """Return the founder's invitation to the membership that the roster grants a key."""
-    until = max(ctx.site.roster.current.expiries[member.owner], member.expires)
-    body = new_invitation_payload(member, ctx.config.purpose, max_weight, until, until)
-    return Invitation(ctx.manifest.chain_id, ctx.manifest.contract, body).signed(ctx.site.key, ctx.domain)
+from swarmp2p.peer.hosting.granted_invitations import complete_invitation
 
 
 class Renewals(DocumentType):
@@ -35,11 +29,13 @@ class Renewals(DocumentType):
     def _find_due(self) -> dict[str, Member]:
         """Return the members to renew. The ID includes the round, so that one that could not renew gets another chance."""
         ctx = self._ctx
-        if ctx.manifest.founders != (ctx.store.me,):
+        if ctx.manifest.founders[0] != ctx.store.me:
             return {}
-        granted = ctx.site.roster.current.expiries
+        roster = ctx.site.roster.current
+        granted = roster.expiries
+        signatures = roster.digest[:16] if roster.rule.cofounders else ""  # A new entry may complete an invitation.
         return {
-            f"{member.address.hex()}-{member.term}-{granted[member.address]}-{ctx.view.round}": member
+            f"{member.address.hex()}-{member.term}-{granted[member.address]}-{ctx.view.round}-{signatures}": member
             for member in ctx.view.members
             if member.status.enrolled and member.expires < granted.get(member.address, 0)
         }
@@ -51,12 +47,17 @@ class Renewals(DocumentType):
         return id_.startswith(member.hex())
 
     async def read(self, id_: str) -> bytes:
+        ctx = self._ctx
         member = self._find_due()[id_]
-        return sign_invitation(self._ctx, member, member.max_weight).to_json().encode()
+        roster = ctx.site.roster.current
+        invitation = complete_invitation(roster, ctx.manifest, ctx.domain, ctx.site.key, member, member.max_weight)
+        if invitation is None:
+            raise KeyError(id_)
+        return invitation.to_json().encode()
 
     async def add(self, data: bytes, sender: Address) -> None:
-        if self._ctx.manifest.founders != (sender,):
-            raise MessageRefused("Only the swarm's sole founder can renew a membership.")
+        if self._ctx.manifest.founders[0] != sender:
+            raise MessageRefused("Only the swarm's hosting founder can renew a membership.")
         try:
             self._renew_with(Invitation.from_json(data))
         except InvitationRefused as refusal:

@@ -10,7 +10,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import Entry, Fact
-from swarmp2p.core.errors import MessageRefused, SwarmError
+from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.peer.chain.chain_watcher import update_network_allowlist
@@ -92,7 +92,7 @@ class RosterExchange(DocumentType):
         """Add all entries or none, so that an admission never takes effect without its revocation."""
 
         def verify() -> Roster:
-            return verify_roster([*map(parse_untrusted_json, documents)], self._ctx.site.roster.founder)
+            return self._ctx.site.roster.verify([*map(parse_untrusted_json, documents)])
 
         await self.merge(await trio.to_thread.run_sync(verify))
 
@@ -113,10 +113,3 @@ def _encode(entry: Entry) -> bytes:
 
 def _serialize(roster: Roster) -> dict[str, bytes]:
     return {content_id(data): data for data in map(_encode, roster.entries.values())}
-
-
-def verify_roster(entries: object, founder: Address) -> Roster:
-    """Read another site's entries. Raise `MessageRefused` unless the founder has signed all of them."""
-    if not isinstance(entries, list):
-        raise MessageRefused("The entries of the roster are not a list.")
-    return Roster(Entry.parse(entry, founder) for entry in entries)

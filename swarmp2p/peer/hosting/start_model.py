@@ -49,6 +49,7 @@ from swarmp2p.peer.hosting.home_repair import is_first_model_of
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, start_member
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
 from swarmp2p.peer.hosting.migration import migrate_home
+from swarmp2p.peer.hosting.more_rounds import remaining_rounds
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.outdated_founder import outdated_error, read_missing_merge
 from swarmp2p.peer.hosting.roster_exchange import CHECK_INTERVAL
@@ -83,6 +84,7 @@ class StartModel:
         terms: The experiment's manifest, with the rounds of all its parts.
         plan: What the new experiment inherits besides the model.
         trainers: The number of members that are expected to follow at once.
+        remaining_rounds: The merges that the experiment still had to make.
         news: The sentence that tells the user which model was taken.
     """
 
@@ -92,6 +94,7 @@ class StartModel:
     terms: Manifest
     plan: HandoverPlan
     trainers: int
+    remaining_rounds: int
     news: str
 
 
@@ -128,10 +131,13 @@ async def find_start_model(home: Home, setup: MemberSetup, start_from: str) -> S
     plan = plan_handover(terms, roster, history, start).for_experiment(f"{name}:{kind}")
     best = plan.earlier.best
     best_path = None if best is None else await trio.to_thread.run_sync(_find_intact_model, folder, terms, best.digest)
-    trainers = len(roster.current_admissions) + (setup.options.learner is not None)
+    trainers = len({each.key for each in roster.current_admissions} - {home.key.address}) + (
+        setup.options.learner is not None
+    )
     if folder == home.path and history is not None and history.view.included:
         trainers = count_last_trainers(history.view, roster.revoked)
     earlier = roster.origin_of(terms.contract).earlier_merges
+    limit = terms.max_rounds if history is None else history.view.max_rounds
     progress = f" after {plan.initial.number} rounds" if plan.initial.number else ""
     return StartModel(
         name,
@@ -140,6 +146,7 @@ async def find_start_model(home: Home, setup: MemberSetup, start_from: str) -> S
         replace(terms, max_rounds=min(earlier + terms.max_rounds, UNLIMITED_ROUNDS)),
         plan,
         trainers,
+        remaining_rounds(limit, start.merges),
         f"The experiment starts from the {kind} model of {name!r}{progress}, {cid_text(start.digest, terms.size)}.",
     )
 
@@ -204,12 +211,15 @@ async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | 
                 ctx = member.context
                 assert isinstance(ctx.contract, SwarmContract)
                 assert member.membership is not None
-                assert member.membership.records is not None
                 scope.deadline += terms.merge_timeout if terms.size >= LARGE_MODEL_BYTES else 0
                 for multiaddrs in (await ctx.contract.addresses()).values():
                     dial_registered_multiaddrs(ctx, multiaddrs)
                 if kind is not None and not _stands_still(home, terms, ctx.view):
-                    await pause_training(ctx, member.membership.records, member.membership.exchange)
+                    await pause_training(
+                        ctx,
+                        FounderRecords(home.path, home.key, ctx.site.roster, ctx.clock.read_in_any_thread),
+                        member.membership.exchange,
+                    )
                 while True:
                     history = await _read_chain(home, terms, ctx.contract)
                     if kind is None or await _fetch_and_save(ctx, history, kind):
@@ -261,6 +271,9 @@ async def _fetch_and_save(ctx: Context, history: History, kind: ModelKind) -> bo
 
 async def _read_chain(home: Home, terms: Manifest, contract: SwarmContract) -> History:
     records = FounderRecords(home.path, home.key)
+    records.roster.adopt_rule(terms)
     migrate_home(home.path, records, terms.contract)
+    if NodeSettings.load(home.path).partners:  # A stored project may not have run with a roster yet.
+        records.record_members(await contract.state(), {})
     await keep_expulsions(records, contract, terms, home.path)
     return await History.read(home.path, terms, contract)

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Collection
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
@@ -14,13 +14,14 @@ from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE
 from swarmp2p.common.files import link_or_copy, write_atomically, write_file_readable_by_others
 from swarmp2p.common.home import RECORD_FOLDER, Home
 from swarmp2p.common.identity import ADDRESS_SIZE, Key, keccak256
-from swarmp2p.control.admin.founding import Founded, deploy_swarm, invite
+from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, deploy_swarm, invite
 from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.faucet import fund
 from swarmp2p.control.chain.fees import gwei_to_wei
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.chain.transactions import NonceManager, TransactionSender
+from swarmp2p.control.terms.founder_agreement import Agreement
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
@@ -37,6 +38,7 @@ from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.experiments import Restart, other_experiments, prepare_staging
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.founding_session import FoundingSession, Proposal
 from swarmp2p.peer.hosting.handover import HandoverPlan, sign_handover
 from swarmp2p.peer.hosting.model_conversion import convert_like
 from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
@@ -51,13 +53,23 @@ _MAX_DEPLOYMENTS = 3
 
 
 async def deploy_experiment(
-    home: Home, draft: Manifest, model: Path, store: ContentStore, write: Callable[[Founded], None]
+    home: Home,
+    draft: Manifest,
+    model: Path,
+    store: ContentStore,
+    write: Callable[[Founded], None],
+    session: FoundingSession | None = None,
 ) -> Manifest:
     """Deploy a swarm at an address that none of this founder's swarms has had, on any chain.
 
     Records, orders and approvals name a swarm by its address. That follows from the founder's nonce, which starts again
-    on a new or restored chain.
+    on a new or restored chain. A swarm with co-founders needs the `session` that collects their agreements.
     """
+    agreements: list[Agreement] = []
+    if session is not None:
+        terms = await trio.to_thread.run_sync(complete_draft_manifest, draft, model)
+        founders, agreements = await session.collect_agreements(terms)
+        draft = replace(draft, founders=founders)
     roster = FounderRecords(home.path, home.key).roster.current
     used = {terms.contract for terms in other_experiments(home.path)}
     used |= {contract for move in roster.moves.values() for contract in (move.previous, move.contract)}
@@ -65,7 +77,7 @@ async def deploy_experiment(
     used_names = {contract.hex() for contract in used} | {path.stem for path in home.path.glob(f"{RECORD_FOLDER}/*")}
     if used_names:
         await _skip_used_addresses(draft, home.key, used_names)
-    return (await deploy_swarm(draft, home, model, content=store, write=write)).manifest
+    return (await deploy_swarm(draft, home, model, agreements, content=store, write=write)).manifest
 
 
 async def _skip_used_addresses(draft: Manifest, key: Key, used: Collection[str]) -> None:
@@ -83,12 +95,17 @@ async def _skip_used_addresses(draft: Manifest, key: Key, used: Collection[str])
             await sender.send(f"skip:{nonce}", key.address, b"")
 
 
-async def invite_founder(records: FounderRecords, terms: Manifest, folder: Path, max_weight: int) -> None:
-    """Store the founder's own invitation to its new swarm in `folder`."""
+async def invite_founder(
+    records: FounderRecords, terms: Manifest, folder: Path, max_weight: int, session: FoundingSession | None = None
+) -> None:
+    """Store the founder's own invitation to its new swarm in `folder`. The co-founders of a `session` must sign it."""
     if terms.max_rounds == UNLIMITED_ROUNDS:
         records.sign(AutomaticRenewal(terms.contract))
-    # The members depend on this node, so its membership must outlast theirs.
-    invitation = await invite(terms, records.key, records.key.address, max_weight=max_weight, days=MAX_MEMBERSHIP_DAYS)
+    if session is None:  # The members depend on this node, so its membership must outlast theirs.
+        key = records.key
+        invitation = await invite(terms, key, key.address, max_weight=max_weight, days=MAX_MEMBERSHIP_DAYS)
+    else:
+        invitation = await session.collect_invitation(terms, is_observer=not max_weight)
     write_atomically(folder / INVITATION_FILE, invitation.to_json().encode())
 
 
@@ -117,7 +134,13 @@ def count_last_trainers(view: View, revoked: Collection[Address]) -> int:
 
 
 async def hand_over(
-    ctx: Context, records: FounderRecords, name: str, terms: Manifest, model: Path, plan: HandoverPlan
+    ctx: Context,
+    records: FounderRecords,
+    name: str,
+    terms: Manifest,
+    model: Path,
+    plan: HandoverPlan,
+    report: Callable[[str], object],
 ) -> NoReturn:
     """Found a swarm on a running founder's chain, order the members to follow, and raise `Restart`.
 
@@ -130,6 +153,7 @@ async def hand_over(
         terms: Its settings. Their contract, chain and initial model are replaced.
         model: Its initial model, including any state of the merge rule.
         plan: What else it inherits.
+        report: Receives progress messages.
     """
     home = ctx.site.home
     assert isinstance(ctx.contract, SwarmContract)
@@ -155,8 +179,16 @@ async def hand_over(
         for previous in {own.contract, plan.source.contract}:
             records.record_move(previous, founded.manifest, name, is_ordered=True)
 
-    founded = await deploy_experiment(home, draft.with_contract(0, b""), initial, ctx.content, write)
-    await invite_founder(records, founded, folder, Invitation.load(home.path / INVITATION_FILE).invite.max_weight)
+    max_weight = Invitation.load(home.path / INVITATION_FILE).invite.max_weight
+    with ExitStack() as stack:
+        session = None
+        if len(draft.founders) > 1:
+            assert ctx.tls is not None  # The co-founders have come through its ticket server.
+            proposal = Proposal(name, plan.origin.earlier_merges, initial)
+            session = FoundingSession(folder / MANIFEST_FILE, records, draft, proposal, report)
+            stack.enter_context(session.serving(ctx.tls.relay))
+        founded = await deploy_experiment(home, draft.with_contract(0, b""), initial, ctx.content, write, session)
+        await invite_founder(records, founded, folder, max_weight, session)
     NodeSettings.load(home.path).save_chain(folder)
     write_file_readable_by_others(folder / MANIFEST_FILE, render(founded))
     await ctx.hooks.prepare_to_restart()

@@ -1,7 +1,7 @@
 """The layers of settings that `SwarmPeer.create` supplies, and their comparison with a stored swarm."""
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from numbers import Integral
@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from swarmp2p.common.identity import ADDRESS_SIZE
 from swarmp2p.control.admin.founding import complete_draft_manifest, normalize_draft_manifest
 from swarmp2p.control.terms.draft import APP_DEFAULTS, Draft, Layer
 from swarmp2p.control.terms.manifest import Manifest
@@ -25,7 +26,9 @@ from swarmp2p.ml.merge.codec_choice import codec_of_rule
 from swarmp2p.ml.merge.registry import legacy_rules_for_unversioned_id
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.hosting.keywords import DraftWithDefaults
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.stated_settings import inherit_settings
+from swarmp2p.peer.hosting.ticket_store import require_valid_member_name
 
 _log = logging.getLogger(__name__)
 
@@ -42,6 +45,7 @@ class SwarmDraft:
 
     Attributes:
         draft: The layers of its settings.
+        cofounders: The names of the other founders, if they are stated.
         method_file: With `start_from`, the model file that chooses the training method for a founder without a learner.
 
     Raises:
@@ -58,6 +62,10 @@ class SwarmDraft:
             given.pop("sync_interval", None)
         self.draft = draft.with_arguments(given).with_peer_settings(given.get("settings"), SWARM_FACTS)
         self.method_file: Path | None = None
+        self.cofounders = _read_cofounders(given.get("cofounders", ()))
+        self._cofounders = (*(number.to_bytes(ADDRESS_SIZE) for number in range(1, len(self.cofounders) + 1)),)
+        """Their keys, or placeholders until they have presented their tickets."""
+        self._quorum: int | None = None
         if given.get("start_from") is not None:
             is_argument = self.draft.layer_of("initial_model") is Layer.ARGUMENTS
             if is_argument and has_learner:
@@ -70,9 +78,14 @@ class SwarmDraft:
         self.draft.document()  # Refuse a codec that contradicts the rule before a home is created.
         if draft.states("members.founders"):
             raise ConfigError(
-                f"{draft.source} lists `founders`, but the only founder is the key in your home directory.",
-                "Remove `founders` from the [members] section.",
+                f"{draft.source} lists `founders`, but the first founder is the key in your home directory.",
+                "Remove `founders` from the [members] section, and name any others in `cofounders`.",
             )
+
+    def keep_founders_of(self, terms: Manifest) -> None:
+        """Give the swarm the signing rule of another swarm of the same home."""
+        self._cofounders = terms.founders[1:]
+        self._quorum = terms.k_invite if self._cofounders else None
 
     def inherit_from(self, source: Manifest, roster: Roster, trainers: int = 0) -> None:
         """Add the chosen terms of the experiment from which a new swarm starts. See `inherit_settings`."""
@@ -86,7 +99,10 @@ class SwarmDraft:
             stored: The swarm that is being resumed, which supplies the settings that the caller has left out.
             earlier: Another experiment of the same home, whose local settings a new swarm inherits.
         """
-        draft = self.draft.with_defaults({"members": {"founders": [f"0x{founder.hex()}"]}})
+        founders = (founder, *self._cofounders)
+        draft = self.draft.with_defaults({"members": {"founders": [f"0x{key.hex()}" for key in founders]}})
+        if self._quorum is not None:
+            draft = draft.with_defaults({"members": {"invite_signatures": self._quorum}})
         if inherited := stored or earlier:
             draft = draft.with_stored(inherited, "local.*")
         if stored is None and draft.value("members") is None:
@@ -95,6 +111,19 @@ class SwarmDraft:
                 "Pass it, and count the founder if it trains, as in members=3.",
             )
         manifest = _build_new(draft) if stored is None else _build_resumed(draft, stored)
+        if self._quorum not in (None, manifest.k_invite):
+            raise ConfigError(
+                f"`invite_signatures` is {manifest.k_invite}, but all experiments of a home keep the first one's "
+                f"{self._quorum}.",
+                "Remove it from the [members] section.",
+            )
+        if (
+            stored is None
+            and self._cofounders
+            and self._quorum is None
+            and not draft.states("members.invite_signatures")
+        ):
+            manifest = replace(manifest, k_invite=max(2, manifest.k_invite))  # No founder decides alone by default.
         if manifest.program_folder is not None or manifest.min_stake:
             raise ConfigError(
                 f"{draft.source} names a training script or a stake, but members with their own learner accept neither.",
@@ -163,6 +192,18 @@ class SwarmDraft:
                     name,
                     value,
                 )
+
+
+def _read_cofounders(value: object) -> list[str]:
+    if isinstance(value, str) or not isinstance(value, Sequence):
+        raise ConfigError(f"Invalid value for `cofounders`: {value!r:.60}.", 'Pass a list of names, such as ["south"].')
+    names = [*map(require_valid_member_name, value)]
+    if len({name.casefold() for name in (NodeSettings().name, *names)}) <= len(names):
+        raise ConfigError(
+            f"The names in `cofounders` must be unique, ignoring case, and none can be {NodeSettings().name!r}.",
+            "Use a different name for each co-founder.",
+        )
+    return names
 
 
 def _build_new(draft: Draft) -> Manifest:

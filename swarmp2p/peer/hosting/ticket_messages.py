@@ -64,6 +64,8 @@ class StandingResponse:
     """The contract of `experiment`."""
     wants_history: bool = False
     """Whether the member seems to know more than the founder, and should send a `HistoryRequest`."""
+    proposes: str = ""
+    """For a co-founder, the name of the experiment whose next contract waits for its signatures."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +135,8 @@ class StepRequest:
     """Whether the holder takes a seat that the founder has offered apart from the ticket."""
     table_answer: str = ""
     """Whether the holder `trains` a table without consent, `consents` or `stays_out`."""
+    roster: list[dict[str, Any]] = field(default_factory=list)
+    """A co-founder's entries that the last proposal's roster lacked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +170,7 @@ class MembershipOffer:
     change: str | None = None
     """The signed change, as JSON, that made the offered training script current. It is None for the original script."""
     waits_for: list[str] = field(default_factory=list)
-    """The names of the founders who have not signed the terms yet."""
+    """The names of the founders whose signatures may still be missing, on the terms or on the holder's admission."""
     invitations: list[str] = field(default_factory=list)
     """The partner's own invitation as JSON. A founder receives the invitations of all founders."""
     genesis: str | None = None
@@ -174,11 +178,15 @@ class MembershipOffer:
     seat: bool = False
     """Whether the holder, which has its own learner, is to run a validator of that chain."""
     experiment: str = ""
-    """The name of the swarm among its sole founder's experiments."""
+    """The name of the swarm among its founder's experiments."""
     roster: list[dict[str, Any]] = field(default_factory=list)
     """The entries of that founder's roster, which come with the invitation."""
     merges: int = 0
     """The merges in the experiment's earlier parts, which `terms` does not count."""
+    is_proposal: bool = False
+    """Whether `terms` wait for the holder's signatures as a co-founder. Until they are deployed, their contract is zero."""
+    salt: str = ""
+    """The salt of a deployed proposal's EIP-712 domain, in hexadecimal."""
     protocol: int = UNNUMBERED_PROTOCOL
     """The inviter's protocol number."""
 
@@ -230,6 +238,9 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "table_answer": _TEXT,
     "seat": _of_type(bool),
     "experiment": _matching(f"({EXPERIMENT_NAME_PATTERN.pattern})?"),
+    "proposes": _matching(f"({EXPERIMENT_NAME_PATTERN.pattern})?"),
+    "is_proposal": _of_type(bool),
+    "salt": _matching("([0-9a-f]{64})?"),
     "roster": lambda value: isinstance(value, list) and all(isinstance(entry, dict) for entry in value),
     "contract": _matching("([0-9a-f]{40})?"),
     "round": _is_count,

@@ -10,7 +10,7 @@ take part.
 `/ticket/file` takes `{"file": "program", "at": 0}` and returns the next bytes of the packed training script, the first
 model, the purpose document or the list of parties.
 
-`/ticket/standing` needs no ticket. It tells a member of a sole founder's roster whether it still is one.
+`/ticket/standing` needs no ticket. It tells a member of the roster whether it still is one.
 `/ticket/history` and `/ticket/upload` take what such a member knows beyond a restored founder (see `recovery`).
 
 The order of requests does not matter, and all progress is stored in the home directory, so either side may be killed at
@@ -333,9 +333,10 @@ class TicketServer:
     async def _receive_history(self, caller: Address, target: bytes, body: bytes) -> bytes:
         raise ValueError("the route is unknown")
 
-    def _shared_terms(self) -> Manifest:
-        facts = with_swarm_facts(PeerSettings(), self._terms.settings)
-        return replace(self._terms, rpc=(*filter(_is_for_all, self._terms.rpc),), settings=facts)
+    def _shared_terms(self, terms: Manifest | None = None) -> Manifest:
+        terms = terms or self._terms
+        facts = with_swarm_facts(PeerSettings(), terms.settings)
+        return replace(terms, rpc=(*filter(_is_for_all, terms.rpc),), settings=facts)
 
     def _list_files(self) -> dict[str, tuple[int, str]]:
         """Return the size and digest of each file that ticket holders can download. This runs in a worker thread."""

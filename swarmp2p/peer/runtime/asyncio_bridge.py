@@ -18,6 +18,7 @@ import trio
 from swarmp2p.common.closing import ClosingDeadline
 from swarmp2p.common.forks import exit_forks_at_end_of_block, refuse_use_in_forks
 from swarmp2p.control.terms.document_store import BallotOrInvitation
+from swarmp2p.control.terms.pending_decisions import Decision
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.events import Event, Status, StepHook
 from swarmp2p.peer.runtime.asyncio_events import AsyncioEventBroadcaster
@@ -37,7 +38,7 @@ class BridgedPeer(Protocol):
     @property
     def multiaddrs(self) -> tuple[str, ...]: ...
     def status(self) -> Status: ...
-    def proposals(self) -> dict[str, BallotOrInvitation]: ...
+    def proposals(self) -> dict[str, BallotOrInvitation | Decision]: ...
     def events(self) -> trio.MemoryReceiveChannel[Event]: ...
     async def _prepare_to_close(self) -> None: ...
 
@@ -47,7 +48,7 @@ class PeerSnapshot:
     """The answers to the queries that read state which only the peer's own thread may touch."""
 
     status: Status
-    proposals: dict[str, BallotOrInvitation]
+    proposals: dict[str, BallotOrInvitation | Decision]
     multiaddrs: tuple[str, ...]
 
 

@@ -16,7 +16,7 @@ class Site:
 
     home: Home
     roster: RosterFile
-    """The founder's roster. It is empty in a swarm that was not joined with a sole founder's tickets."""
+    """The founder's roster. It is empty in a swarm that was set up with the manual commands."""
     learner: LearnerThread
     trains: bool
     """Whether the peer trains. A peer without a learner only follows the swarm."""

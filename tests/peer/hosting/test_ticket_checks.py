@@ -183,5 +183,5 @@ def test_a_ticket_from_before_a_restart_waits_until_the_founder_has_caught_up(fo
     [(member(1, status=Status.NONE, term=0), 1), (member(1), 1), (member(1, status=Status.BARRED), 0), (member(2), 0)],
 )
 def test_a_founder_invites_only_admitted_keys_in_good_standing(founder_with, monkeypatch, entry, invitations):
-    monkeypatch.setattr(admission, "sign_invitation", Mock())
+    monkeypatch.setattr(admission, "complete_invitation", Mock())
     assert len(founder_with(ADMISSION)._invite(entry, 10)) == invitations
