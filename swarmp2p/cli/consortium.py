@@ -97,7 +97,12 @@ def _start_dashboard(stack: ExitStack, folder: ProjectDir, home: Path, command: 
     "--validators/--no-validators",
     default=None,
     help="Run the swarm's blockchain at all sites. From four sites on, the swarm then survives the loss of any one. "
-    "Every site needs the package swarmp2p-validator.",
+    "Every site needs the package swarmp2p-validator. An existing swarm moves there, once all founders have approved.",
+)
+@click.option(
+    "--recover",
+    is_flag=True,
+    help="After restoring this folder from an old backup, continue from the newest model that the partners can prove.",
 )
 @click.option(
     "--days",
@@ -136,6 +141,7 @@ def open_command(
     purpose: str | None = None,
     consortium: bool = False,
     again: bool = False,
+    recover: bool = False,
     **open_options: Any,
 ) -> None:
     """Invite partners, create the swarm, and start training.
@@ -159,6 +165,7 @@ def open_command(
         )
     from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.peer.hosting.node_settings import NodeSettings
+    from swarmp2p.project.continuation import move_if_asked, ordering_recovery, return_from_interrupted_move
     from swarmp2p.project.fits.next_fit import begin_next_fit_as_founder, finish_interrupted_move
     from swarmp2p.project.founding.open import (
         SwarmFoundingCommandOptions,
@@ -171,6 +178,11 @@ def open_command(
     )
     runner = make_script_runner(folder, home, unconfined, patience, ranks=ranks, launcher=launcher)
     finish_interrupted_move(folder)
+    return_from_interrupted_move(folder, runner.home)
+    if recover and (again or founding.validators or not (folder / MANIFEST_FILE).exists()):
+        raise click.UsageError(
+            f"--recover needs the {MANIFEST_FILE} from your backup, and cannot be combined with --again or --validators."
+        )
     if again and (folder / MANIFEST_FILE).exists():
         # A mistyped name must not end the current fit.
         partners = apply_founding_options(NodeSettings.load(runner.home), founding, founded=False).partners
@@ -183,8 +195,13 @@ def open_command(
     with ExitStack() as stack, unwrapped():
         if dashboard:
             _start_dashboard(stack, folder, runner.home, "open")
+        if (folder / MANIFEST_FILE).exists():
+            move_if_asked(folder, runner.home, founding.validators, echo)
         found_swarm_and_invite_partners(runner, founding, echo, stack)
-        execute_run_command(Path(MANIFEST_FILE), home, runner, log=log)
+        if recover:
+            stack.enter_context(ordering_recovery(folder, runner.home))
+        while execute_run_command(Path(MANIFEST_FILE), home, runner, log=log):
+            pass
 
 
 class _ApprovalDeclinedError(ConfigError):
@@ -303,9 +320,11 @@ def accept_command(
     creates a folder for your site, asks the consortium to admit the site, and prints the fingerprint of the site's key.
 
     If you have already joined, run the command in your project folder without TICKET to review a proposed change to the
-    training script, or to decide on your site's small groups when a table's fit waits for that.
+    training script or a continuation in another contract, or to decide
+    on your site's small groups when a table's fit waits for that.
     """
     from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
+    from swarmp2p.project.continuation import review_continuation
     from swarmp2p.project.fits.next_fit import finish_interrupted_move
     from swarmp2p.project.founding import accept
     from swarmp2p.sandbox.dry_run import TrainingScriptRunner
@@ -323,7 +342,7 @@ def accept_command(
     if not text and not accept.has_joined_swarm(directory):
         parsed_ticket = accept.read_stored_invitation_ticket(directory)
     if parsed_ticket is None:
-        ProjectDir.require(directory, "pass your invitation ticket: `swarmp2p accept TICKET`")
+        project = ProjectDir.require(directory, "pass your invitation ticket: `swarmp2p accept TICKET`")
         if data is not None:
             raise click.UsageError("--data applies only before you have joined. Replace the file in data/ instead.")
         if decline or any(value not in (None, ()) for value in settings.values()):
@@ -337,6 +356,8 @@ def accept_command(
                 options.require_manifest(directory / MANIFEST_FILE),
                 home if is_home_explicit else directory / PEER_HOME_DIR,
             )
+            if review_continuation(project, home, _make_approval_prompter(yes, code, project)):
+                return
             if not answer_open_question(manifest, home, is_unattended=yes):
                 make_script_change_vote_command(manifest, home, unconfined, patience, yes=yes, code=code).accept()
         return

@@ -265,7 +265,8 @@ def _run_learner_or_script(
     if alone:
         train_local_baseline(runner)
     else:
-        execute_run_command(options.require_manifest(manifest), home, runner, **kwargs)
+        while execute_run_command(options.require_manifest(manifest), home, runner, **kwargs):
+            pass
 
 
 def _pop_parent_swarm_options(kwargs: dict[str, Any], *, has_learner: bool) -> "Outer | None":
@@ -308,12 +309,15 @@ def execute_run_command(
     log: str | None = None,
     as_json: bool = False,
     **peer_options: Any,
-) -> None:
+) -> bool:
     """Implement `swarmp2p run`: set up the output, the training code and the optional services, and train as a member
     until the swarm stops.
 
     `trainer` is a `MODULE:LEARNER` reference to the user's training object, or the settings for running the project's
     training script. All other parameters are the command's options.
+
+    Returns:
+        Whether a project has moved to another contract, so that the caller must start its script again.
     """
     if ticket is None:
         key_of(home)  # Require an existing key, because a new one could not belong to a member.
@@ -376,6 +380,7 @@ def execute_run_command(
             node=node,
         )
         run_peer_for_home(describe_home(home, manifest), train, open_kwargs, output.print_message)
+    return node is not None and node.has_moved
 
 
 def run_peer_for_home(

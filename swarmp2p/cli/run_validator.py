@@ -192,7 +192,7 @@ class _ConsortiumSeat:
 
 
 def _seat_of(home: HomeDescription) -> _Seat:
-    return _ListedSeat(home) if home.follows_orders else _ConsortiumSeat(home)
+    return _ListedSeat(home) if home.follows_orders or home.has_listed_seats else _ConsortiumSeat(home)
 
 
 async def validate_without_training(home: HomeDescription, peer_options: Mapping[str, Any], error: SwarmError) -> None:

@@ -11,6 +11,8 @@ from swarmp2p.cli.console import echo
 from swarmp2p.cli.gc_tuning import restore_gc_frequency
 from swarmp2p.cli.options import ParserBackedClickType
 from swarmp2p.cli.run import exit_for_restart_on_error
+from swarmp2p.common.file_names import MANIFEST_FILE
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.status.event_log import record_command
 
 
@@ -67,10 +69,16 @@ def serve_command(
     The command runs until it is stopped. Run it again to resume everything that was in progress.
     """
     from swarmp2p.common.open_file_limit import raise_open_file_limit
+    from swarmp2p.peer.hosting.home_description import describe_home
     from swarmp2p.studies.service import PortSettings, serve
     from swarmp2p.studies.site import Site
 
     site = Site.open(folder)
+    if site.has_first_swarm and describe_home(site.home, site.path / MANIFEST_FILE).has_listed_seats:
+        raise ConfigError(
+            "This swarm has moved to validators that its nodes run, but a consortium's service must run them itself.",
+            "Keep using `swarmp2p run` here, and form the consortium in a new folder with `swarmp2p open --consortium`.",
+        )
     run_service = partial(
         serve,
         site,

@@ -5,9 +5,10 @@ They are the training script and its changes, the ticket server that offers it, 
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import trio
@@ -16,6 +17,7 @@ from multiformats import CID
 from swarmp2p import timeouts
 from swarmp2p.common.default_outputs import ForeignFileAction, install_output, staging_path
 from swarmp2p.common.file_names import BEST_MODEL_FILE, INITIAL_MODEL_FILE, MANIFEST_FILE
+from swarmp2p.common.files import link_or_copy
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, Home
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.state_files import read_saved_command_state
@@ -28,7 +30,8 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.peer import Round, SwarmPeer
-from swarmp2p.peer.extension import Swarm
+from swarmp2p.peer.extension import Swarm, Work
+from swarmp2p.peer.files.roster_file import read_earlier_training
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_server import TicketServer
@@ -44,10 +47,11 @@ from swarmp2p.programs.project_dir import (
 )
 from swarmp2p.programs.statistics_program import final_model_path
 from swarmp2p.programs.study_run import StudyRunSettings
+from swarmp2p.project.continuation import approve_continuation
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.fits.decisions import Decisions, NodeOperator
 from swarmp2p.project.fits.progress import FitProgress, describe_next_fit
-from swarmp2p.project.founding.partner_ticket_server import PartnerTicketServer
+from swarmp2p.project.founding.partner_ticket_server import PartnerTicketServer, find_first_model
 from swarmp2p.project.member_name_sync import MemberNames
 from swarmp2p.project.program_versions import ScriptChanges, ScriptChangeSignatureTally, TrainingScriptStore
 from swarmp2p.project.reviews.document import warn_of_unapproved_ports_and_paths
@@ -66,10 +70,17 @@ _log = logging.getLogger(__name__)
 
 SCRIPT_CHANGE_POLL_INTERVAL = 2.0
 """Seconds between checks of the stored script changes, to which a command may add. A check causes no traffic."""
+_FIRST_MODEL_RETRY_DELAY = 10.0
 _UNSANDBOXED_SCRIPT_WARNING = (
     "The training script is running without a sandbox, so it can read your private key and files and access the network.",
     "Install bubblewrap, then run `swarmp2p run` without `--no-sandbox`.",
 )
+
+
+@asynccontextmanager
+async def _hold_work(_: Work) -> AsyncIterator[None]:
+    await trio.sleep_forever()
+    yield
 
 
 class MemberNodeServices:
@@ -114,6 +125,7 @@ class MemberNodeServices:
         self._description = describe_home(runner.home, runner.folder / MANIFEST_FILE)
         self.study_run = StudyRunSettings.load(runner.folder.path)
         """The settings of the run if the project directory belongs to a study, whose sites and script are fixed."""
+        self._moved = trio.Event()
 
     def __enter__(self) -> "MemberNodeServices":
         with ExitStack() as stack:
@@ -175,6 +187,8 @@ class MemberNodeServices:
             }.items()
             if value
         }
+        if self.study_run is None:
+            script_options["approve"] = partial(approve_continuation, self._folder, self._home)
         other_overrides = {
             name: value for name, value in overrides.items() if name not in ("share_results", "share_local_model")
         }
@@ -207,8 +221,12 @@ class MemberNodeServices:
 
     def start(self, swarm: Swarm) -> None:
         """Connect the training script to the peer and start the node's services, as an `Extension`."""
+        if swarm.terms.contract != self._manifest.contract:
+            swarm.guard_work(_hold_work)
+            self._moved.set()
+            return
         self._swarm = swarm
-        swarm.models.restore_initial_from(self._folder / INITIAL_MODEL_FILE)
+        swarm.models.restore_initial_from(find_first_model(self._folder, self._home))
         if self._learner is not None:
             self._learner.get_progress = lambda: read_swarm_progress(swarm)
         if self.study_run is None:
@@ -222,6 +240,28 @@ class MemberNodeServices:
         """Let the training script export models. Call this as soon as the peer is open."""
         if self._learner is not None:
             self._learner.export = lambda which, path: peer.export_held(path, which)
+
+        async def end_after_move() -> None:
+            await self._moved.wait()
+            nursery.cancel_scope.cancel()
+
+        nursery.start_soon(end_after_move)
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether the peer has followed the founder to another contract, for which the script has to start again."""
+        return self._moved.is_set()
+
+    async def _store_first_model(self, swarm: Swarm) -> None:
+        """Keep a later contract's initial model for the holders of this site's tickets. Training does not need the file."""
+        model = self._home / INITIAL_MODEL_FILE
+        is_later = read_earlier_training(self._home, swarm.terms).initial is not None
+        while is_later and not model.exists():
+            with suppress(SwarmError, OSError):
+                await swarm.models.fetch(swarm.terms.genesis)
+                await trio.to_thread.run_sync(link_or_copy, swarm.models.path(swarm.terms.genesis), model)
+                return
+            await trio.sleep(_FIRST_MODEL_RETRY_DELAY)
 
     def _offer_operator(self, swarm: Swarm) -> None:
         """Let the script of a table's fit ask this site's operator."""
@@ -243,6 +283,7 @@ class MemberNodeServices:
         self._changes = ScriptChanges(swarm, self._programs)
         MemberNames(swarm, names_file(self._folder / MANIFEST_FILE), lambda: self._invitees)
         swarm.start_soon(self._watch_changes, swarm, ticket_server)
+        swarm.start_soon(self._store_first_model, swarm)
 
     async def pass_on_changes(self) -> None:
         """Wait until every connected member that responds has this site's script changes."""
@@ -293,7 +334,7 @@ class MemberNodeServices:
         self._report(outcome)
         if self._description.hosts_chain:
             hosted = "the swarm's blockchain"
-        elif self._description.holds_consortium_seat:
+        elif self._description.settings.validator_port:
             hosted = "a node of the swarm's blockchain"
         else:
             return False

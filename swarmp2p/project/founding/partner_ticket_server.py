@@ -16,6 +16,7 @@ from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.errors import ConfigError, InvitationRefused
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
+from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.invitation_ticket import (
     address_set_fingerprint,
 )
@@ -72,6 +73,8 @@ class PartnerTicketServer(TicketServer):
         self._programs = TrainingScriptStore(home)
         self._packed_program: tuple[Digest, bytes] = b"", b""
         self._answers: dict[str, str] = {}
+        if terms.founded and describe_home(home, folder / MANIFEST_FILE).has_listed_seats:
+            self._genesis = None  # After a move, a newcomer has no seat, and reads the chain through this site.
 
     def attach(self, relay: ConnectionAndRpcRelay) -> None:
         super().attach(relay)
@@ -175,7 +178,7 @@ class PartnerTicketServer(TicketServer):
         documents = {
             f"{SWARM_PURPOSE_FILE_STEM}{path.suffix}": path for path in self._home.glob(f"{SWARM_PURPOSE_FILE_STEM}*")
         }
-        paths = {"model": self._folder / INITIAL_MODEL_FILE} | documents
+        paths = {"model": find_first_model(self._folder, self._home)} | documents
         return {name: (path.stat().st_size, file_digest(path)) for name, path in paths.items()}
 
     def _read_piece(self, name: str, offset: int) -> bytes:
@@ -183,12 +186,17 @@ class PartnerTicketServer(TicketServer):
         if name == TRAINING_SCRIPT_DIR:
             return self._packed_program[1][offset : offset + FILE_DOWNLOAD_CHUNK_BYTES]
         in_folder = {
-            "model": self._folder / INITIAL_MODEL_FILE,
+            "model": find_first_model(self._folder, self._home),
             MEMBER_CONTACTS_FILE: self._folder / MEMBER_CONTACTS_FILE,
         }
         with in_folder.get(name, self._home / name).open("rb") as file:
             file.seek(offset)
             return file.read(FILE_DOWNLOAD_CHUNK_BYTES)
+
+
+def find_first_model(folder: ProjectDir, home: Path) -> Path:
+    """Return the file of the present contract's initial model. That of a later contract is in the home."""
+    return later if (later := home / INITIAL_MODEL_FILE).exists() else folder / INITIAL_MODEL_FILE
 
 
 def find_swarm_purpose_file(home: Path) -> str | None:

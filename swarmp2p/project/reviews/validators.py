@@ -13,7 +13,9 @@ def offer_validators(sites: int, how: str) -> str:
     return f"To let every site verify and keep the blockchain's history, {how}."
 
 
-def describe_validators(genesis: Genesis, founder: str, sites: int) -> list[str]:
+def describe_validators(
+    genesis: Genesis, founder: str, sites: int, leave_command: str = "swarmp2p study validators leave"
+) -> list[str]:
     """Describe who validates, which failures the chain survives, what the sites can read, and what it costs."""
     single = (
         f"one site validates, at first “{escape_plain_text(founder)}”, and the others verify and keep every block. "
@@ -36,5 +38,5 @@ def describe_validators(genesis: Genesis, founder: str, sites: int) -> list[str]
         "needs up to 200 MB of memory and a clock that is correct to a few seconds. The blockchain grows only with "
         "transactions, and each site's quota allows about 1 GB of them per day.",
         "The program keeps running with `swarmp2p run` or `swarmp2p serve` after training has ended or failed, because the "
-        "other sites count on it. `swarmp2p study validators leave` gives up this site's seat and stops the program.",
+        f"other sites count on it. `{leave_command}` gives up this site's seat and stops the program.",
     )
