@@ -9,6 +9,9 @@ from swarmp2p.core.presence import has_left
 from swarmp2p.core.round_rules import count_awaited_members, count_consecutive_missed_rounds, is_majority
 from swarmp2p.core.types import Address, Bitmap, Phase, StopReason, ValidationReportFlag, bitmap_of
 
+EXIT_GRACE_PERIOD = 1.0
+"""Seconds that a member waits before it may exit, so that the others learn that it has the final model."""
+
 
 def may_stop(view: View, config: Config) -> bool:
     """Return whether the swarm is running, and no promised member has yet to join."""

@@ -4,7 +4,13 @@ from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from typing import TypeAlias
 
-from swarmp2p.core.types import Bitmap, Digest, abi_word, bitmap_of, iter_bits
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.config import Config
+from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.types import Address, Bitmap, Digest, abi_word, bitmap_of, iter_bits
+
+MAX_MEMBERS_PER_MASKED_SUM = 64
+"""The largest number of members whose updates are masked together."""
 
 SecureAggregationGroup: TypeAlias = tuple[int, ...]
 """The member indices of one masking group, in the order in which they were assigned."""
@@ -38,3 +44,33 @@ def groups_with_all_members_present(
 def find_member_positions_per_group(groups: Iterable[SecureAggregationGroup], order: Sequence[int]) -> list[list[int]]:
     """Return the sorted positions of each group's members within `order`, which must contain them all."""
     return [sorted(map(order.index, group)) for group in groups]
+
+
+def masking_group_public_keys(view: View, config: Config, me: Address) -> dict[Address, Digest]:
+    """Return the public masking key of each member in this member's secure aggregation group, including its own, sorted
+    by address.
+
+    Raises:
+        SwarmError: If the group is too large, or too small for its sum to hide the individual updates.
+    """
+    own_member = view.member(me)
+    groups = partition_into_masking_groups(view.wait_for, view.seed, config.mask_group)
+    group = next((group for group in groups if own_member is not None and own_member.index in group), ())
+    members, min_size = (
+        [member for index in group if (member := view.member_at(index)) is not None],
+        min_masking_group_size(config),
+    )
+    if len(members) != len(group) or not min_size <= len(members) <= MAX_MEMBERS_PER_MASKED_SUM:
+        raise SwarmError(
+            f"The secure aggregation group for this round is invalid: the group lists {len(group)} "
+            f"participants, of whom {len(members)} are known swarm members.",
+            f"A valid group has {min_size} to {MAX_MEMBERS_PER_MASKED_SUM} participants, all of them known swarm members.",
+        )
+    return {member.address: member.mask_key for member in sorted(members, key=lambda member: member.address)}
+
+
+def min_masking_group_size(config: Config) -> int:
+    """Return the minimum size of a secure aggregation group, chosen so that two members remain besides the tolerated
+    number of colluders (`f`).
+    """
+    return config.min_updates if config.mask_group == 1 else config.f + 2

@@ -35,6 +35,7 @@ from swarmp2p.control.chain.enrollment import (
 from swarmp2p.control.chain.faucet import fund
 from swarmp2p.control.chain.fees import gwei_to_wei, retry_until_gas_affordable
 from swarmp2p.control.chain.interface import Control
+from swarmp2p.control.chain.outages import retry_until_chain_reachable
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
@@ -70,12 +71,7 @@ from swarmp2p.dataplane.network.interface import Host, Stream
 from swarmp2p.ml.merge.apply_rules import check_training_during_merge_allowed, parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.self_test import verify_merge_kernels
-from swarmp2p.peer.chain.chain_watcher import (
-    dial_registered_multiaddrs,
-    read_multiaddrs,
-    retry_until_chain_reachable,
-    update_network_allowlist,
-)
+from swarmp2p.peer.chain.chain_watcher import dial_registered_multiaddrs, read_multiaddrs, update_network_allowlist
 from swarmp2p.peer.connections.ipfs import (
     are_models_public,
     keep_publishing_files_to_ipfs,

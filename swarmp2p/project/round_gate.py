@@ -4,8 +4,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from swarmp2p.core.errors import LearnerFailed
+from swarmp2p.core.mask_groups import masking_group_public_keys
 from swarmp2p.peer.extension import Swarm
-from swarmp2p.peer.round.masking import masking_group_public_keys
 from swarmp2p.programs.study_run import RoundLog, StudyRunSettings, max_repeated_rounds
 
 

@@ -150,14 +150,14 @@ def test_unreachable_chain_is_reported_and_retried_until_ctrl_c(place: Place, mo
             signal.raise_signal(signal.SIGINT)
 
     listener = InterruptingHandler(logging.WARNING)
-    logging.getLogger("swarmp2p.peer.chain.chain_watcher").addHandler(listener)
+    logging.getLogger("swarmp2p.control.chain.outages").addHandler(listener)
     before = place.state()
     try:
         code, _, shown = place.call(
             "SWARMP2P_RPC=http://127.0.0.1:1 run solo.toml mistaken:Right --home alice {listen}"
         )
     finally:
-        logging.getLogger("swarmp2p.peer.chain.chain_watcher").removeHandler(listener)
+        logging.getLogger("swarmp2p.control.chain.outages").removeHandler(listener)
     assert (code, shown.strip()) == (130, "Interrupted.")
     check(
         said[0].removesuffix(" (retrying)"),

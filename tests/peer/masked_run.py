@@ -33,9 +33,10 @@ from swarmp2p.core.actions import MaskDraft
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.contract_events import Enrolled, NameKeyCall, SwarmContractEvent, UnseenCall
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.mask_groups import masking_group_public_keys
 from swarmp2p.core.types import Address, Digest, Phase, bitmap_of
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
-from swarmp2p.peer.round.masking import SecureAggregationMasker, masking_group_public_keys
+from swarmp2p.peer.round.masking import SecureAggregationMasker
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS
 from swarmp2p.testing.memory_swarm import MemorySwarm

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from swarmp2p import NotAMember, SwarmPeer
-from swarmp2p.control.chain import fees
+from swarmp2p.control.chain import fees, outages
 from swarmp2p.control.chain.interface import Receipt
 from swarmp2p.control.devchain.embedded.server import serve_chain
 from swarmp2p.core.chain_view import View
@@ -146,7 +146,7 @@ async def test_missing_enrollment_is_tolerated_for_a_grace_period(
 def test_peer_waits_for_an_unreachable_chain_at_startup(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(chain_watcher, "CHAIN_RETRY_DELAY", 0.01)
+    monkeypatch.setattr(outages, "CHAIN_RETRY_DELAY", 0.01)
     check, answers = startup.verify_deployed_swarm_contracts, [False, False, True]
 
     async def silent_at_first(*arguments: Any) -> Any:

@@ -21,6 +21,7 @@ import numpy as np
 
 from swarmp2p.common.rule_spelling import MASKED_SUMS_RULE
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.mask_groups import MAX_MEMBERS_PER_MASKED_SUM
 from swarmp2p.core.tensor_schema import ModelFileSchema, TensorHeaderEntry, require_chunk_aligned_elements
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
@@ -51,7 +52,7 @@ from swarmp2p.ml.merge.rule_parameters import (
     format_merge_rule_parameter,
     parse_merge_rule_parameters,
 )
-from swarmp2p.ml.merge.secure_aggregation import MAX_MEMBERS_PER_MASKED_SUM, MaskedCodec
+from swarmp2p.ml.merge.secure_aggregation import MaskedCodec
 from swarmp2p.ml.merge.sparse_delta import SPARSE_DELTA_NAME, SPARSE_DELTA_VALUE_BITS, SparseModelDeltaCodec
 
 MAX_RULE_ID_LENGTH = 200

@@ -39,8 +39,6 @@ It is half of the int32 range, so that a corrupted sum can be detected.
 """
 INTEGER_TENSOR_DELTA_CLIP_RANGE = 2.0**20
 """The largest distance from the head that a masked update can encode for an integer element."""
-MAX_MEMBERS_PER_MASKED_SUM = 64
-"""The largest number of members whose updates are masked together."""
 
 
 class CorruptedMaskedSumError(InvalidUpdate):

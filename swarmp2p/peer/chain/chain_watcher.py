@@ -6,7 +6,7 @@ verify who invited each member.
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -14,7 +14,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.open_file_limit import raise_open_file_limit
-from swarmp2p.common.retries import Backoff, retry
+from swarmp2p.common.retries import Backoff
 from swarmp2p.control.audit.invitation_chain import find_signature_proven_member_accounts, require_all_members_invited
 from swarmp2p.control.audit.record_file import MALFORMED_DATA_ERRORS
 from swarmp2p.control.chain.accounts import build_not_a_member_error
@@ -22,11 +22,12 @@ from swarmp2p.control.chain.contract import SwarmContract, states_equal_ignoring
 from swarmp2p.control.chain.enrollment import trim_multiaddrs_to_contract_limit
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.chain.log_queries import ENROLLMENT_LOGS
+from swarmp2p.control.chain.outages import CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY
 from swarmp2p.control.terms.roster import Standing
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.contract_events import Enrolled, KeyNamed, SwarmContractEvent
-from swarmp2p.core.errors import ChainUnreachable, ConfigError, NotAMember, SwarmError, WrongChain
+from swarmp2p.core.errors import ConfigError, NotAMember, SwarmError, WrongChain
 from swarmp2p.core.peer_action_outcomes import record_model_loading_started
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.network.interface import Host
@@ -35,8 +36,6 @@ from swarmp2p.peer.state.jobs import Jobs
 
 _log = logging.getLogger(__name__)
 
-CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY = 1.0, 4.0
-"""The range of seconds between attempts to reach an unresponsive chain."""
 FOUNDER_RESTART_SECONDS = 60.0
 """Seconds for which the founder's own chain may be away without a warning, as it is in every restart and handover."""
 CONTRACT_STATE_REFRESH_INTERVAL = 30.0
@@ -237,11 +236,6 @@ class ChainWatcher:
 async def read_multiaddrs(contract: Control, members: Sequence[Address]) -> Mapping[Address, Sequence[str]]:
     """Read the multiaddrs of `members`. A custom control layer returns those of all members."""
     return await (contract.addresses_of(members) if isinstance(contract, SwarmContract) else contract.addresses())
-
-
-async def retry_until_chain_reachable[ResultT](step: Callable[[], Awaitable[ResultT]]) -> ResultT:
-    """Run `step` and return its result, retrying for as long as the chain is unreachable."""
-    return await retry(step, ChainUnreachable, Backoff(CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY), _log)
 
 
 def update_network_allowlist(context: Context) -> None:

@@ -20,6 +20,7 @@ from swarmp2p.common.home import Home
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, require_printable_name
+from swarmp2p.control.chain.outages import retry_until_chain_reachable
 from swarmp2p.control.devchain.embedded.process import require_chain_extra
 from swarmp2p.control.terms.draft import Draft, Layer, changed_peer_settings
 from swarmp2p.control.terms.invitation import Invitation
@@ -36,7 +37,6 @@ from swarmp2p.ml.extra_state import add_state_tensors, find_state_tensors
 from swarmp2p.ml.merge.complex_tensors import with_paired_dtypes
 from swarmp2p.ml.merge.registry import require_current_rule, rule_from_draft, rule_from_id
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_schema
-from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.files.saved_models import list_saved_models
 from swarmp2p.peer.hosting.experiments import (

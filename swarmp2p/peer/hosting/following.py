@@ -13,12 +13,12 @@ from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.home import Home
 from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.control.chain.interface import Control
+from swarmp2p.control.chain.outages import retry_until_chain_reachable
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster import Standing
 from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable, SchemaMismatch, WrongChain
 from swarmp2p.core.types import Address
-from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.files.saved_models import read_latest_merge

@@ -18,6 +18,7 @@ from swarmp2p.common.liveness import running_since
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.control.chain.contract import SwarmContract
+from swarmp2p.control.chain.outages import retry_until_chain_reachable
 from swarmp2p.control.devchain.embedded.integrity import require_chain_not_emptied
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
@@ -28,7 +29,7 @@ from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.ml.merge.tensors import require_weights_match_schema
-from swarmp2p.peer.chain.chain_watcher import ChainWatcher, retry_until_chain_reachable
+from swarmp2p.peer.chain.chain_watcher import ChainWatcher
 from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile

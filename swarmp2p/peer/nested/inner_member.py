@@ -20,6 +20,7 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ContentUnavailable, MessageRefused, NotAMember, QuotaExceeded, SwarmError
+from swarmp2p.core.finishing import EXIT_GRACE_PERIOD
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
@@ -36,7 +37,6 @@ from swarmp2p.peer.nested.speaker_state import (
 )
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.status.status_text import LogReminderSchedule
-from swarmp2p.peer.votes.completion import EXIT_GRACE_PERIOD
 
 OUTER_MEMBERSHIP_STATE_TOPIC, FINAL_MODEL_TOPIC = "seat", "last"
 """The message topics of an inner swarm.

@@ -12,6 +12,7 @@ from swarmp2p.common.files import expand_user
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.enrollment import verify_deployed_swarm_contracts
+from swarmp2p.control.chain.outages import retry_until_chain_reachable
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
@@ -21,7 +22,6 @@ from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.ml.merge.nesting import reject_speculative_training_options
 from swarmp2p.peer.blocking import BlockingSwarmPeer
-from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.extension import Swarm
 from swarmp2p.peer.files.saved_models import ModelKind

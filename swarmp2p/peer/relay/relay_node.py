@@ -11,6 +11,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.home import Home
 from swarmp2p.control.chain.contract import SwarmContract
+from swarmp2p.control.chain.outages import CHAIN_RETRY_DELAY, retry_until_chain_reachable
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.chain_view import View
@@ -18,7 +19,6 @@ from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.swarm_size import is_sparse_size
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
-from swarmp2p.peer.chain.chain_watcher import CHAIN_RETRY_DELAY, retry_until_chain_reachable
 from swarmp2p.peer.connections.relay_access import compute_relay_limits_for_bandwidth, enable_rpc_proxy
 from swarmp2p.peer.connections.transfers import TlsConnectionManager, open_tls_connection_manager
 

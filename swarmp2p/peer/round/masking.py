@@ -22,12 +22,14 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.local_state import PublishedModelUpdate, WeightsAwaitingMasking
-from swarmp2p.core.mask_groups import partition_into_masking_groups
+from swarmp2p.core.mask_groups import (
+    masking_group_public_keys,
+    min_masking_group_size,
+)
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.ml.disclosure.exposure import ROLL_TENSOR
 from swarmp2p.ml.merge.secure_aggregation import (
-    MAX_MEMBERS_PER_MASKED_SUM,
     MaskedCodec,
     MemberMaskingParameters,
     PairwiseMask,
@@ -195,36 +197,6 @@ class SecureAggregationMasker:
         return PairwiseMask(
             derive_pairwise_mask_seed(secrets, *round_identity, roster.items()), self._ctx.store.me < other
         )
-
-
-def masking_group_public_keys(view: View, config: Config, me: Address) -> dict[Address, Digest]:
-    """Return the public masking key of each member in this member's secure aggregation group, including its own, sorted
-    by address.
-
-    Raises:
-        SwarmError: If the group is too large, or too small for its sum to hide the individual updates.
-    """
-    own_member = view.member(me)
-    groups = partition_into_masking_groups(view.wait_for, view.seed, config.mask_group)
-    group = next((group for group in groups if own_member is not None and own_member.index in group), ())
-    members, min_size = (
-        [member for index in group if (member := view.member_at(index)) is not None],
-        min_masking_group_size(config),
-    )
-    if len(members) != len(group) or not min_size <= len(members) <= MAX_MEMBERS_PER_MASKED_SUM:
-        raise SwarmError(
-            f"The secure aggregation group for this round is invalid: the group lists {len(group)} "
-            f"participants, of whom {len(members)} are known swarm members.",
-            f"A valid group has {min_size} to {MAX_MEMBERS_PER_MASKED_SUM} participants, all of them known swarm members.",
-        )
-    return {member.address: member.mask_key for member in sorted(members, key=lambda member: member.address)}
-
-
-def min_masking_group_size(config: Config) -> int:
-    """Return the minimum size of a secure aggregation group, chosen so that two members remain besides the tolerated
-    number of colluders (`f`).
-    """
-    return config.min_updates if config.mask_group == 1 else config.f + 2
 
 
 def total_weight_of_other_members(view: View, roster: Mapping[Address, Digest], me: Address) -> int:

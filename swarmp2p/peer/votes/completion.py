@@ -14,21 +14,20 @@ from swarmp2p.control.terms.ballot import Ballot, create_vote_proposal
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.finishing import (
+    EXIT_GRACE_PERIOD,
     may_stop,
     members_still_training,
     members_that_end_training,
     own_status,
 )
+from swarmp2p.core.mask_groups import min_masking_group_size
 from swarmp2p.core.peer_action_outcomes import record_final_model_announced
 from swarmp2p.core.types import Bitmap, Phase, VoteKind
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.round.masking import min_masking_group_size
 from swarmp2p.peer.status.status_text import list_first_names
 from swarmp2p.peer.votes.proposals import ProposalService
 
 SECONDS_PER_HOUR = 3600
-EXIT_GRACE_PERIOD = 1.0
-"""Seconds that this member waits before it may exit, so that the others learn that it has the final model."""
 
 _log = logging.getLogger(__name__)
 

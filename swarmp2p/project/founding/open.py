@@ -22,6 +22,7 @@ from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, deploy_swarm, require_printable_name
 from swarmp2p.control.chain.contract import SwarmContract
+from swarmp2p.control.chain.outages import retry_until_chain_reachable
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
@@ -35,7 +36,6 @@ from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.ml.merge.registry import require_current_rule
-from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.connections.relay_access import enable_rpc_proxy
 from swarmp2p.peer.connections.transfers import open_tls_connection_manager

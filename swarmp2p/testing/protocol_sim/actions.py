@@ -16,11 +16,11 @@ from swarmp2p.core.local_state import (
     RoundMergeState,
     WeightsAwaitingMasking,
 )
-from swarmp2p.core.mask_groups import groups_with_all_members_present
+from swarmp2p.core.mask_groups import groups_with_all_members_present, masking_group_public_keys
 from swarmp2p.core.messages import Signed
 from swarmp2p.core.model_slices import chunk_range_of_slice, slice_of_chunk
 from swarmp2p.core.types import Bitmap, Digest, ValidationReportFlag, bitmap_of
-from swarmp2p.peer.round.masking import masking_group_public_keys, require_enough_owners_in_masking_group
+from swarmp2p.peer.round.masking import require_enough_owners_in_masking_group
 from swarmp2p.testing.protocol_sim import byzantine, capacities, scores
 from swarmp2p.testing.protocol_sim.chain import ContractCall, SimulatedSleep, Transaction
 from swarmp2p.testing.protocol_sim.content import (

@@ -20,12 +20,12 @@ from swarmp2p.core.contract_events import EnrolCall, NameKeyCall
 from swarmp2p.core.contract_model import ContractModel
 from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.mask_groups import masking_group_public_keys
 from swarmp2p.core.messages import Invite
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.secure_aggregation import PairwiseMask
 from swarmp2p.peer.round.masking import (
     SecureAggregationMasker,
-    masking_group_public_keys,
     require_enough_owners_in_masking_group,
     total_weight_of_other_members,
 )
