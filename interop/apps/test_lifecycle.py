@@ -362,3 +362,16 @@ def test_a_swarm_admits_revokes_continues_recovers_and_moves(tmp_path, kind):
             roster = RosterFile(swarm.home(name), swarm.terms(name).founders[0]).current
             assert key_of(swarm.home("east")).address in roster.revoked
         assert swarm.count("east") == 2
+
+
+@pytest.mark.long
+@pytest.mark.needs("sandbox")
+def test_a_partner_joins_a_project_after_its_move(tmp_path):
+    with Project(tmp_path) as swarm:
+        swarm.set_limit(1)
+        swarm.found()
+        model = swarm.train_to(1, *swarm.MEMBERS)
+        swarm.stop_founder()
+        swarm.continue_from(model, 2, "move")
+        swarm.admit_east()
+        swarm.train_to(3, *swarm.MEMBERS, "east")

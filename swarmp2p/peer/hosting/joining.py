@@ -455,7 +455,10 @@ class _Negotiation:
                 raise ConfigError("The proposed swarm does not list this member as a founder.", CONTACT_INVITER_HINT)
             await trio.to_thread.run_sync(cofounder.receive, offer, terms.manifest)
             if not cofounder.list_unsent(offer):  # Otherwise, they may change the proposal.
-                is_unattended = self._previous is not None and self._setup.approve is None
+                # Passing a ticket approves a new swarm, but not the successor of one whose manifest this home has lost.
+                used = read_saved_command_state(home.path / DEVICE_STATE_FILE).get("ticket")
+                has_joined = self._previous is not None or used == hashlib.sha256(self._ticket.secret).hexdigest()
+                is_unattended = has_joined and self._setup.approve is None
                 if is_unattended and not await trio.to_thread.run_sync(cofounder.only_continues, terms):
                     raise ConfigError(
                         "The proposed terms, model, rounds or blockchain are new, so this co-founder has to approve them.",

@@ -9,7 +9,7 @@ import trio
 
 from interop.support.cli_runner import run_in_process, wait_until
 from interop.support.counting_learner import CountingLearner
-from swarmp2p import BlockingSwarmPeer, ConfigError, SwarmError
+from swarmp2p import BlockingSwarmPeer, ConfigError, InvitationRefused, SwarmError
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key
 from swarmp2p.control.admin.founding import invite
@@ -144,6 +144,35 @@ def test_a_new_experiment_needs_the_approval_of_all_remaining_founders(tmp_path,
         homes.wait_for(3, "founder", "south")
         assert len(load_manifest(tmp_path / "south/swarm.toml").founders) == 2
         assert states(host)["west"] == states(south)["west"] == "revoked"
+
+
+@pytest.mark.needs("validator")
+def test_a_founding_on_validators_resumes_after_a_refusal_and_a_restart(tmp_path):
+    tickets = queue.Queue()
+    options = {"cofounders": ["south"], "on_ticket": lambda _, ticket: tickets.put(ticket), "validators": True}
+    options |= {"members": 2, "rounds": 1, "sync_interval": 1, "metric": "accuracy"}
+    with ThreadPoolExecutor() as pool, Homes(tmp_path) as homes:
+        host = BlockingSwarmPeer.create(
+            home=tmp_path / "founder", listen=homes.address, learner=CountingLearner(1, 1), **options
+        )
+        homes.callback(host.close)
+        first = pool.submit(host.start)
+        wait_until(lambda: not tickets.empty() or (first.done() and first.result()))
+        ticket = tickets.get()
+        with pytest.raises(InvitationRefused):
+            homes.join("south", CountingLearner(2, 1), ticket, approve=lambda terms: False)
+        host.close()
+        assert not (tmp_path / "founder/swarm.toml").exists()
+
+        second = pool.submit(homes.create, CountingLearner(1, 1), **options)
+        south = homes.join("south", CountingLearner(2, 1), ticket)
+        homes.wait_for(1, "founder", "south")
+        assert tickets.get() == ticket
+        assert (
+            [member.seat for member in second.result().members()]
+            == [member.seat for member in south.members()]
+            == [True, True]
+        )
 
 
 @pytest.mark.parametrize(
