@@ -81,7 +81,8 @@ def test_constants_are_those_of_the_code(name, text):
 
 def test_every_stream_protocol_and_topic_is_specified():
     source = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "swarmp2p").rglob("*.py"))
-    protocols = [PREFIX + name for name in re.findall(r'f"\{PREFIX\}(/[a-z/]+)"', source)]
+    protocols = [PREFIX + name for name in re.findall(r'f"\{PREFIX\}(/[a-z/]+)["{]', source)]
+    protocols = [f"{name}NAME" if name.endswith("/") else name for name in protocols if name != f"{PREFIX}/"]
     topics = re.findall(r'_TOPIC = "([a-z]+)"$', source, re.MULTILINE)
     assert len(protocols) >= 7
     assert len(topics) >= 4
@@ -89,7 +90,9 @@ def test_every_stream_protocol_and_topic_is_specified():
 
 
 def test_messages_have_the_specified_fields():
-    shown = {name: fields.split(", ") for name, fields in re.findall(r'`\["(\w+)", (.*?), signature', PAGES["network"])}
+    shown = {
+        name: fields.split(", ") for name, fields in re.findall(r'`\["(\w+)", ([^`]*?), signature', PAGES["network"])
+    }
     for kind, (name, _) in messages._MESSAGE_SCHEMAS.items():
         fields = shown["receipts"] if name == "receipt" else shown[name]
         signed_type = re.search(rf"`{kind.__name__}\(.*?\)`", PAGES["protocol"])[0]

@@ -46,6 +46,7 @@ export function encodeManifest (terms) {
     collect_timeout: timing.collect_timeout,
     grace: timing.grace,
     offline_grace: timing.offline_grace,
+    attachments: terms.attachments,
     wait_limit: timing.wait_limit,
     merge_timeout: timing.merge_timeout,
     abandon_after: timing.abandon_after,

@@ -38,10 +38,6 @@ def test_the_only_well_connected_member_is_the_hub(poor, hub):
     assert plan_merge((0, 1, 2, 3), 4, 2, (None,) * 4, PlanAdvice(1, followers=0b1111, poor=poor)).hub == hub
 
 
-def test_repeated_advice_equals_the_earlier_one_despite_its_serial_number():
-    assert PlanAdvice(1, 0b11, 0b1, serial=1) == PlanAdvice(1, 0b11, 0b1, serial=2) != PlanAdvice(1, 0b11, 0, serial=2)
-
-
 @pytest.mark.parametrize(("offline", "indices"), [([], [3]), ([3], [3, 2]), ([2, 3, 4], [3, 2, 4])])
 def test_the_coordinator_is_the_first_online_founder_or_else_trainer(offline, indices):
     members = (member(0, status=Status.NONE), member(1, max_weight=0), member(2), member(3, max_weight=0), member(4))

@@ -104,6 +104,7 @@ def agreed_settings(file: dict[str, Any]) -> dict[str, Any]:
     report = metric.get("report", "metric" if epsilon is None else "votes")
     optional = {
         **{key: file[section].get(key) for section, keys in _SAME_NAME.items() for key in keys},
+        "attachments": file.get("attachments"),
         "program": file.get("program", {}).get("files"),
         "report": None if report == "metric" else report,
         "named_only": metric.get("named_only"),
@@ -211,6 +212,7 @@ def vectors() -> dict[str, Any]:
             _case("a privacy budget, which implies votes", privacy={"epsilon": 8}),
             _case("a privacy budget with metrics", privacy={"epsilon": 0.5}, metric={"report": "metric"}),
             _case("a metric that members must return by name", metric={"named_only": True}),
+            _case("attachments", attachments=["units=mmol/L", "unit-label=µg"]),
             _case("rewards", rewards=rewards),
             _case("version 5", timing={"grace": 8, "wait_limit": 86400}, metric={"best_model": "combined"}),
             _case("version 5 with a deadline", timing={"wait_limit": 0}, metric={"best_model": "combined"}),

@@ -49,7 +49,7 @@ class ModelAnnouncer:
         self._peer = peer
         self._jobs = jobs
         self._poll_chain = poll_chain
-        self._emit = emit
+        self.emit = emit
         self._delivery = delivery
         self._merged_rounds = peer.view.merged_rounds
         self._models: dict[int, _MergedModel] = {}
@@ -117,4 +117,4 @@ class ModelAnnouncer:
         model = self._models.get(round_)
         if model is not None and model.cid == cid and not model.settled.is_set():
             model.settled.set()
-            self._emit("announced", round_, cid=cid, author=f"0x{author.hex()}")
+            self.emit("announced", round_, cid=cid, author=f"0x{author.hex()}")
