@@ -306,6 +306,7 @@ class Project(Swarm):
 
     def add_rounds(self):
         self.runs["south"].ends()
+        self.sites["south"]("accept", "--yes")  # Without a running node, the command starts a peer of its own.
         self.sites["founder"]("vote", "reopen", f"+{FURTHER_ROUNDS}", "--out", self.folder / "founder.json")
         self.sites["south"]("vote", "sign", self.folder / "founder.json")
         self.sites["south"]("vote", "send", self.folder / "founder.json")
@@ -318,6 +319,7 @@ class Project(Swarm):
         assert self.terms("south").contract == contract
         assert "to approve the terms" in self.runs["founder"].said
         assert "Approved review" in self.sites["south"]("accept", "--yes", *codes)
+        assert "is the latest one" in (self.sites["south"].folder / "REVIEW-continuation.md").read_text()
 
 
 @pytest.mark.parametrize("kind", [App, Fleet, pytest.param(Project, marks=pytest.mark.needs("sandbox"))])
@@ -362,6 +364,7 @@ def test_a_swarm_admits_revokes_continues_recovers_and_moves(tmp_path, kind):
             roster = RosterFile(swarm.home(name), swarm.terms(name).founders[0]).current
             assert key_of(swarm.home("east")).address in roster.revoked
         assert swarm.count("east") == 2
+        assert not any("does not list" in run.said for run in swarm.runs.values())
 
 
 @pytest.mark.long

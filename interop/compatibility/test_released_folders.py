@@ -6,7 +6,7 @@ released/README.md describes the archives. They run unchanged in a network names
 import json
 import tarfile
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -19,10 +19,32 @@ from swarmp2p.common.home import key_of
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
+from swarmp2p.control.terms.manifest_file import load_manifest
 
 assert ARCHIVES
 SHARE = ("--share-results", "table", "--share-local-model")
 LONG_ARCHIVES = ("714c5f95", "116b3d5b")
+
+
+@contextmanager
+def open_sites(tmp_path, path):
+    """Unpack an archive, and yield the terminals of its founder, its partner and the holder of its open ticket."""
+    require_tools()
+    with tarfile.open(path) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(tmp_path)
+    mail, clock = tmp_path / "mail", tmp_path / "clock"
+    next_day = int((mail / "time.txt").read_text()) + SECONDS_PER_DAY
+    clock.mkdir()
+    (clock / "sitecustomize.py").write_text(CLOCK.format(offset=next_day - time.time()))
+
+    with separate_fork_server(PYTHONPATH=str(clock)), Namespace() as host, ExitStack() as stack:
+        sites = [Site(stack, tmp_path / name, within=host.within) for name in ("founder", "partner", "west")]
+        for site in sites:
+            site.variables["PYTHONPATH"] = str(clock)
+        for site in sites[:2]:
+            site.cd("heart")
+        yield sites
 
 
 @pytest.mark.parametrize(
@@ -31,24 +53,9 @@ LONG_ARCHIVES = ("714c5f95", "116b3d5b")
     ids=lambda path: path.name.partition(".")[0],
 )
 def test_folders_resume_admit_the_holder_of_a_ticket_and_finish(tmp_path, path):
-    require_tools()
-    with tarfile.open(path) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(tmp_path)
-    mail, clock = tmp_path / "mail", tmp_path / "clock"
-    then, statements = (json.loads((mail / name).read_text()) for name in ("status.json", "sites.json"))
-    next_day = int((mail / "time.txt").read_text()) + SECONDS_PER_DAY
-    clock.mkdir()
-    (clock / "sitecustomize.py").write_text(CLOCK.format(offset=next_day - time.time()))
-
-    with separate_fork_server(PYTHONPATH=str(clock)), Namespace() as host, ExitStack() as stack:
-        sites = [Site(stack, tmp_path / name, within=host.within) for name in ("founder", "partner", "west")]
-        founder, partner, west = sites
-        for site in sites:
-            site.variables["PYTHONPATH"] = str(clock)
-        for site in (founder, partner):
-            site.cd("heart")
-
+    with open_sites(tmp_path, path) as (founder, partner, west):
+        mail = tmp_path / "mail"
+        then, statements = (json.loads((mail / name).read_text()) for name in ("status.json", "sites.json"))
         node = founder.start("run", *SHARE)
         accepting = west.start("accept", (mail / "ticket.txt").read_text(), "--yes")
         accepting.until("Waiting for existing members to sign your invitation")
@@ -77,11 +84,29 @@ def test_folders_resume_admit_the_holder_of_a_ticket_and_finish(tmp_path, path):
         now = json.loads(founder("status", "--json"))
         assert then["merged_rounds"] < now["merged_rounds"] == FIRST_ROUNDS + MORE_ROUNDS
         assert len(now["members"]) == 3
-        assert len({(site.folder / "best_model.safetensors").read_bytes() for site in sites}) == 1
+        assert len({(site.folder / "best_model.safetensors").read_bytes() for site in (founder, partner, west)}) == 1
         assert json.loads(founder("audit", "--json"))["finding"] is None
         table = json.loads(founder("sites", "--json"))
         assert {"founder", "south"} <= {each["name"] for each in table["statements"]}
         assert FIRST_ROUNDS + MORE_ROUNDS in {each["round"] for each in table["models"]}
+
+
+@pytest.mark.long
+@pytest.mark.needs("validator")
+def test_a_released_project_moves_to_validators_and_finishes(tmp_path):
+    with open_sites(tmp_path, ARCHIVES[0].with_name("116b3d5b.tar.xz")) as (founder, partner, _):
+        before = load_manifest(partner.folder / "swarm.toml")
+        node = founder.start("open", "--validators")
+        running = partner.start("run")
+        code = running.until(r"review (\S+) needs")[1]
+        assert "is moving to another contract" in founder.start("status").ends(1)
+        assert "run `swarmp2p accept` unless" in partner.start("check").ends(1)
+        partner("accept", "--yes", code)
+        for process in (node, running):
+            process.until("Saved the best model to")
+        assert load_manifest(partner.folder / "swarm.toml").chain_id != before.chain_id
+        assert f"{FIRST_ROUNDS + MORE_ROUNDS} rounds merged" in partner("status")
+        assert len({(site.folder / "best_model.safetensors").read_bytes() for site in (founder, partner)}) == 1
 
 
 def figures(table):

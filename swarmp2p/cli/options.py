@@ -387,8 +387,14 @@ def require_manifest(manifest: Path) -> Path:
     if not manifest.exists():
         path = manifest.absolute()
         if find_project(path.parent) is not None and path.name == MANIFEST_FILE:
+            from swarmp2p.peer.hosting.experiments import is_switch_unfinished
             from swarmp2p.programs.earlier_fits import describe_earlier_fit
 
+            if is_switch_unfinished(path.parent / PEER_HOME_DIR, path):
+                raise ConfigError(
+                    "This project's swarm is moving to another contract, which all founders have to approve.",
+                    "Keep `swarmp2p open` running, or run it again. It says whose approval is missing.",
+                )
             hint = f"{describe_next_setup_step(path.parent)} {describe_earlier_fit(path.parent / PEER_HOME_DIR)}"
             raise ConfigError("This project's swarm has not been created yet.", hint.rstrip())
         ctx = click.get_current_context(silent=True)

@@ -24,6 +24,7 @@ from swarmp2p.peer.files.home_summary import read_training_summary
 from swarmp2p.peer.files.role_file import KnownRoles
 from swarmp2p.peer.files.roster_file import read_roster_names
 from swarmp2p.peer.hosting.invitees import read_invitees
+from swarmp2p.peer.hosting.outdated_founder import read_missing_merge
 from swarmp2p.peer.status.member_versions import describe_version_differences
 from swarmp2p.peer.status.status_file import read_connection_paths, wait_for_fresh_status
 from swarmp2p.peer.status.status_text import describe_pace_setter, describe_round_seconds
@@ -73,6 +74,7 @@ class StatusReport:
         self._wait = RoundWait.read(home, manifest_file, terms, view, self._names, self._peer)
         self._fit = FitProgress.read(manifest_file.parent, expand_user(home), terms, view, self._names)
         self._has_best_model = kind_in(manifest_file.parent).has_best_model
+        self._is_outdated = read_missing_merge(expand_user(home), terms.contract) is not None
         self.health = read_chain_health(expand_user(home))
 
     def to_json(self) -> dict[str, Any]:
@@ -137,7 +139,10 @@ class StatusReport:
         summary = self._summary
         name = escape_to_single_line(status["name"])
         yield f"{name}: round {summary.current_round}, {status['phase']}; {summary.rounds} rounds merged"
-        if self._fit.problem:
+        if self._is_outdated:
+            yield "This founder is out of date, and the members have later rounds than those below."
+            yield "Training goes on after a recovery. The output of the founder's node says what that waits for."
+        elif self._fit.problem:
             yield from self._fit.problem
         elif (wait := self._wait.report) is not None:
             yield f"{wait.describe(summary.current_round, time.time())}."

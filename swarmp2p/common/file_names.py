@@ -19,3 +19,5 @@ STUDIES_ONLY_HINT = (
     "Use `swarmp2p serve` and `swarmp2p study` here. Simulate in studies/NAME, and use a trained model in "
     "studies/NAME/runs/LABEL."
 )
+CONTINUATION_PROPOSAL_FILE = "continuation.json"
+"""The file in a project's home in which the running node leaves the review of another contract for `swarmp2p accept`."""

@@ -4,6 +4,7 @@ An `Extension` has one method, which gets a `Swarm`. Through that object, it rea
 documents, serves named streams, checks the steps of a round, and receives events.
 """
 
+import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing
 from dataclasses import replace
@@ -17,10 +18,10 @@ from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config, PeerSettings
-from swarmp2p.core.errors import PeerUnreachable
+from swarmp2p.core.errors import ConfigError, PeerUnreachable
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Address, Digest
-from swarmp2p.dataplane.network.interface import PREFIX, Stream, StreamHandler
+from swarmp2p.dataplane.network.interface import PREFIX, ProtocolRefusedError, Stream, StreamHandler
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
 from swarmp2p.peer.documents import DocumentStore, DocumentType, content_id, require_protocol_name
 from swarmp2p.peer.events import Event
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
     from swarmp2p.peer.context import Context
 
 __all__ = ["DocumentStore", "DocumentType", "Extension", "Models", "Swarm", "Work", "content_id"]
+
+_log = logging.getLogger(__name__)
 
 DEFAULT_MAX_MESSAGE_BYTES = 1 << 16
 
@@ -194,12 +197,26 @@ class Swarm:
 
         Args:
             name: The protocol's name, in up to 64 lowercase letters, digits, dots and dashes.
-            answer: An async function that takes a request and its sender's address. An exception ends only that request.
+            answer: An async function that takes a request and its sender's address, and returns bytes. An exception ends
+                only that request, and the first one of each type is logged as a warning.
             max_bytes: The size limit of a request.
         """
+        logged_errors: set[type[Exception]] = set()
 
         async def handle(stream: Stream, member: Address) -> None:
-            await send_with_eof(stream, await answer(await receive_until_eof(stream, max_bytes), member))
+            request = await receive_until_eof(stream, max_bytes)
+            try:
+                response = bytes(memoryview(await answer(request, member)))
+            except Exception as error:
+                if type(error) not in logged_errors:  # Another member must not be able to flood the log.
+                    logged_errors.add(type(error))
+                    _log.warning(
+                        "Could not answer the request `%s`: %.200r. Its function must be async, and return bytes",
+                        name,
+                        error,
+                    )
+                raise
+            await send_with_eof(stream, response)
 
         self.handle_streams(name, handle)
 
@@ -251,8 +268,18 @@ class Swarm:
         Raises:
             PeerUnreachable: If the member is off or lacks the protocol.
         """
+        if not isinstance(member, bytes):
+            raise ConfigError(
+                f"Invalid value for `member`: {member!r:.60}.", "Pass the 20 bytes of an address, as from `online()`."
+            )
         await self._peer.request_session(member)
-        return await self._peer.host.open_stream(member, _stream_protocol(name))
+        try:
+            return await self._peer.host.open_stream(member, _stream_protocol(name))
+        except ProtocolRefusedError:
+            raise PeerUnreachable(
+                f"{self.name_of(member)} does not serve the protocol `{name}`.",
+                "Check its name, and that the member runs the extension.",
+            ) from None
 
     # Rounds
 

@@ -278,7 +278,8 @@ class PeerOptions:
         if not isinstance(self.extensions, Sequence) or not all(map(_is_extension, self.extensions)):
             raise ConfigError(
                 f"Invalid value for `extensions`: {self.extensions!r:.60}.",
-                "Pass a list of objects whose method `start` is not async. See docs/guides/advanced/extensions.md.",
+                "Pass a list of instances, not classes, whose method `start` is not async. "
+                "See docs/guides/advanced/extensions.md.",
             )
         if self.max_storage_mb is not None:
             object.__setattr__(self, "max_storage_mb", parse_integer_option("max_storage_mb", self.max_storage_mb))

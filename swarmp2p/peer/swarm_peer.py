@@ -552,7 +552,7 @@ class SwarmPeer:
         return list_orders(ctx.site.roster.current, ctx.manifest, ctx.summarize(), connected)
 
     def revoke(self, name: str) -> Order:
-        """Make the members refuse a ticket and its holder for good, and vote to expel it. Only the founder can call this.
+        """Make the members refuse a ticket and its holder for good, and vote to expel it. Only a founder can call this.
 
         The call returns at once. The order is stored, and the members pass it on to each other. With co-founders, any of
         them can call this, and the order waits until enough have done the same or have passed its `proposal` to `sign`.
@@ -567,7 +567,7 @@ class SwarmPeer:
         return [order for order in self.orders() if (order.action, order.member) == ("revoke", name)][-1]
 
     def extend_memberships(self, days: float) -> Order:
-        """Renew the present members' memberships. Only the founder can call this, and it works as `revoke` does.
+        """Renew the present members' memberships. Only a founder can call this, and it works as `revoke` does.
 
         A member that is off renews when it returns, even after its expiry.
 
@@ -582,7 +582,7 @@ class SwarmPeer:
         return describe_renewals(ctx.site.roster.current, ctx.manifest, ctx.summarize())
 
     def stop_swarm(self) -> Order:
-        """Make the members vote to end the training. Only the founder can call this, and it works as `revoke` does.
+        """Make the members vote to end the training. Only a founder can call this, and it works as `revoke` does.
 
         Returns:
             The order's present state.
@@ -591,7 +591,7 @@ class SwarmPeer:
         return self.orders()[-1]
 
     def roll_back(self) -> Order:
-        """Make the members vote to continue from the best model. Only the founder can call this, as with `revoke`.
+        """Make the members vote to continue from the best model. Only a founder can call this, as with `revoke`.
 
         Returns:
             The order's present state.
@@ -604,7 +604,7 @@ class SwarmPeer:
         return self.orders()[-1]
 
     def continue_swarm(self, rounds: int | None = None) -> Order:
-        """Make the members continue a stopped swarm. Only the founder can call this.
+        """Make the members continue a stopped swarm. Only a founder can call this.
 
         One that has reached its limit continues from its latest model, and one that stopped early from its best one.
         The members' peers must run for that. Call `run` or `rounds` again to follow the new rounds.

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from swarmp2p.common.file_names import MANIFEST_FILE, STUDIES_DIR, TRAINING_SCRIPT_DIR
+from swarmp2p.common.file_names import CONTINUATION_PROPOSAL_FILE, MANIFEST_FILE, STUDIES_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.common.home import Home
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.member_names import names_file, read_names
@@ -22,6 +22,8 @@ from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.program import Genesis, require_program
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.types import Digest
+from swarmp2p.peer.files.saved_models import list_saved_models
 from swarmp2p.peer.hosting.cofounder import list_changed_settings, list_node_urls
 from swarmp2p.peer.hosting.creating import move_to_validators
 from swarmp2p.peer.hosting.experiments import is_switch_unfinished, select_experiment
@@ -40,8 +42,6 @@ from swarmp2p.project.reviews.markdown import code_span, escape_plain_text, join
 from swarmp2p.project.reviews.validators import describe_validators
 
 CONTINUATION_REVIEW_FILE = "REVIEW-continuation.md"
-PROPOSAL_FILE = "continuation.json"
-"""The file in a home in which the running node leaves the review for `swarmp2p accept`."""
 _SUBJECT = "continuation"
 _VALIDATORS_EXPERIMENT = "validators"
 
@@ -123,8 +123,8 @@ def approve_continuation(folder: ProjectDir, home: Path, terms: Terms) -> bool:
     if ReviewDocumentHistory(folder, home, _SUBJECT).approved_code == review.code:
         return True
     proposal = {"contract": present.contract.hex(), "review": review.body, "has_validators": bool(terms.validators)}
-    if read_saved_command_state(home / PROPOSAL_FILE) != proposal:
-        save_command_state(home / PROPOSAL_FILE, proposal)
+    if read_saved_command_state(home / CONTINUATION_PROPOSAL_FILE) != proposal:
+        save_command_state(home / CONTINUATION_PROPOSAL_FILE, proposal)
     raise ConfigError(
         f"The founder proposes to continue in another contract, and review {review.code} needs this site's approval.",
         "Leave this node running, and run `swarmp2p accept` in the project folder.",
@@ -133,7 +133,7 @@ def approve_continuation(folder: ProjectDir, home: Path, terms: Terms) -> bool:
 
 def review_continuation(folder: ProjectDir, home: Path, reviewer: ApprovalPrompter) -> bool:
     """Ask for the approval of the founder's proposal, and return whether there was one."""
-    proposal = read_saved_command_state(home / PROPOSAL_FILE)
+    proposal = read_saved_command_state(home / CONTINUATION_PROPOSAL_FILE)
     if proposal.get("contract") != load_manifest(folder / MANIFEST_FILE).contract.hex():
         return False
     review = ReviewDocument(proposal["review"])
@@ -159,16 +159,19 @@ def _build_review(folder: ProjectDir, home: Path, present: Manifest, terms: Term
     def list_sites(keys: list[bytes]) -> str:
         return join_with_and([f"{escape_plain_text(names.get(key, 'unnamed'))} (`0x{key.hex()}`)" for key in keys])
 
-    rounds = "has no limit on the rounds"
-    if proposed.max_rounds < UNLIMITED_ROUNDS:
-        rounds = f"ends after at most {proposed.max_rounds:,} rounds"
+    is_move = bool(terms.validators) and terms.validators != NodeSettings.load(home).genesis
+    if proposed.max_rounds >= UNLIMITED_ROUNDS:
+        rounds = "has no limit on the rounds"
+    elif is_move:  # A move starts an experiment, which counts its rounds from zero.
+        rounds = f"ends after at most {proposed.max_rounds:,} further rounds"
+    else:
+        rounds = f"ends after at most {proposed.max_rounds:,} rounds, including those that are already merged"
     paragraphs = [
         f"The founder proposes to continue the swarm “{escape_plain_text(present.name)}” in a new contract, in place of "
         f"`0x{present.contract.hex()}`. The training script, this site's data and what it shares stay as "
         f"`{COMPLIANCE_REVIEW_FILE}` describes them, and so does the end of this site's membership.",
         f"The training starts from the model `{proposed.genesis_cid}`, and {rounds}. Its first round waits for "
-        f"{proposed.initial_members} sites. The founder has chosen the model, so compare it with the last one that "
-        "`swarmp2p run` has printed.",
+        f"{proposed.initial_members} sites. {_describe_start_model(home, proposed.genesis)}",
         f"The founders are {list_sites([*proposed.founders])}, and all of them must approve.",
     ]
     if left_out := [key for key in present.founders if key not in proposed.founders]:
@@ -177,10 +180,19 @@ def _build_review(folder: ProjectDir, home: Path, present: Manifest, terms: Term
         paragraphs.append(f"**This site will use the blockchain at {join_with_and([*map(code_span, new_urls)])}.**")
     paragraphs.append(f"The hash of the settings is `{proposed.digest.hex()}`.")
     lines = ["# Continuing in a new contract", *join_paragraphs(*paragraphs)]
-    if terms.validators and terms.validators != NodeSettings.load(home).genesis:
+    if is_move:
         founder = names.get(proposed.founders[0], "the founder")
         chain = describe_validators(Genesis.parse(terms.validators), founder, len(proposed.founders), "swarmp2p leave")
         lines += ["", "## The blockchain", *chain]
     elif terms.validators:
         lines += join_paragraphs(f"The sites keep running the blockchain `{Genesis.parse(terms.validators).id}`.")
     return ReviewDocument("\n".join([*lines, ""]))
+
+
+def _describe_start_model(home: Path, model: Digest) -> str:
+    if model in [digest for digest, _ in list_saved_models(home, "latest")[:1]]:
+        return "That model is the latest one that this site has received."
+    return (
+        "**That model is not the latest one that this site has received.** This is normal if the site has missed the "
+        "last rounds. Otherwise, ask the founder why."
+    )

@@ -102,7 +102,9 @@ class ScriptChangeVoteCommand:
     async def _run_with_temporary_peer(
         self, node: MemberNodeServices, work: Callable[[bool], Awaitable[TrainingScriptChangeProposal | None]]
     ) -> None:
-        setup = MemberSetup(PeerOptions(**node.peer_options({})), self.runner.folder / MANIFEST_FILE, is_errand=True)
+        options = node.peer_options({})
+        approve = options.pop("approve", None)
+        setup = MemberSetup(PeerOptions(**options), self.runner.folder / MANIFEST_FILE, is_errand=True, approve=approve)
         async with open_member(setup) as member, trio.open_nursery() as nursery:
             nursery.start_soon(member.follow_chain)
             change = await work(False)

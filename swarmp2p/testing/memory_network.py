@@ -18,6 +18,7 @@ from swarmp2p.dataplane.network.interface import (
     MAX_MESSAGE,
     Messages,
     NetworkStatus,
+    ProtocolRefusedError,
     Stream,
     StreamHandler,
     Target,
@@ -338,7 +339,7 @@ class MemoryHost:
             )
         handler = self._network.hosts[address]._handlers.get(protocol)
         if handler is None:
-            raise PeerUnreachable(f"Peer 0x{address.hex()} does not support the protocol {protocol}.")
+            raise ProtocolRefusedError(f"Peer 0x{address.hex()} does not support the protocol {protocol}.")
         local_end, remote_end = self._network.connect_stream(self.address, address)
         self._network.start(handler, remote_end, self.address)
         return local_end

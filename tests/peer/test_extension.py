@@ -112,7 +112,7 @@ async def test_only_documents_that_a_member_has_signed_for_their_purpose_arrive(
 
 
 @pytest.mark.integration
-async def test_a_request_fails_with_one_error():
+async def test_a_request_fails_with_one_error(caplog):
     async def repeat(request, member):
         return 2 * request
 
@@ -128,6 +128,13 @@ async def test_a_request_fails_with_one_error():
         for member, name in ((server.address, "repeat"), (server.address, "unknown"), (bytes(20), "repeat")):
             with pytest.raises(PeerUnreachable):
                 await client.request(member, name, b"abc", max_bytes=4)
+        with pytest.raises(PeerUnreachable, match="does not serve the protocol `unknown`"):
+            await client.request(server.address, "unknown", b"")
+        with pytest.raises(ConfigError, match="Invalid value for `member`"):
+            await client.request("ann", "repeat", b"")
+        server.serve("not-async", lambda request, member: request)
+        assert [await client.request(server.address, "not-async", b"ab") for _ in range(2)] == [b"", b""]
+        assert caplog.text.count("Could not answer the request `not-async`") == 1
         with pytest.raises(ConfigError, match="Invalid name"):
             server.serve("../documents", repeat)
         board = NoticeBoard("", print)

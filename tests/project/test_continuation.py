@@ -48,7 +48,9 @@ def test_an_approval_covers_exactly_one_proposal(folder, monkeypatch):
     with pytest.raises(ConfigError, match="needs this site's approval"):
         propose(folder)
     assert review_continuation(folder, folder / "me", APPROVING)
-    assert "at most 7 rounds" in (folder / CONTINUATION_REVIEW_FILE).read_text()
+    review = (folder / CONTINUATION_REVIEW_FILE).read_text()
+    assert "at most 7 rounds, including those that are already merged" in review
+    assert "not the latest one that this site has received" in review
     assert propose(folder)
     for changes in (
         {"max_rounds": 8},
@@ -62,6 +64,7 @@ def test_an_approval_covers_exactly_one_proposal(folder, monkeypatch):
     assert not allows_validator(folder / "me")
     assert review_continuation(folder, folder / "me", APPROVING)
     assert allows_validator(folder / "me")
+    assert "at most 7 further rounds" in (folder / CONTINUATION_REVIEW_FILE).read_text()
     assert propose(folder, VALIDATORS)
 
 

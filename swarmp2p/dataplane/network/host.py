@@ -54,6 +54,7 @@ from swarmp2p.dataplane.network.interface import (
     NOT_CONNECTED_TEXT,
     Messages,
     NetworkStatus,
+    ProtocolRefusedError,
     Release,
     Stream,
     StreamHandler,
@@ -73,7 +74,7 @@ from swarmp2p.dataplane.network.libp2p_patches import (
     scale_libp2p_timeouts,
     use_private_random_numbers,
 )
-from swarmp2p.dataplane.network.libp2p_stream import Libp2pStream, ProtocolRefusedError
+from swarmp2p.dataplane.network.libp2p_stream import Libp2pStream
 from swarmp2p.dataplane.network.limits import (
     limit_inbound_handshakes,
     limit_non_member_connections,

@@ -12,6 +12,7 @@ from typing import Protocol, TypeAlias, runtime_checkable
 
 import trio
 
+from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.core.types import Address
 
 MAX_MESSAGE = 32 * 1024
@@ -22,6 +23,10 @@ PREFIX = "/swarmp2p/1"
 NOT_CONNECTED_TEXT = "is not connected"
 """Relays pass this text on, and their clients match on it."""
 WRONG_PEER_MESSAGE = "the server's TLS certificate does not match the peer ID in the address"
+
+
+class ProtocolRefusedError(PeerUnreachable):
+    """The other side has answered that it lacks a stream's protocol."""
 
 
 def topic_name(chain_id: int, contract: Address, name: str) -> str:

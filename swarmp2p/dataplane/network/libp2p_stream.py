@@ -11,18 +11,12 @@ from libp2p.exceptions import BaseLibp2pError
 from libp2p.network.stream.exceptions import StreamClosed, StreamEOF
 from libp2p.network.stream.net_stream import NetStream
 
-from swarmp2p.core.errors import PeerUnreachable
-
 MAX_ATOMIC_WRITE_BYTES = 64 * 1024
 """The largest write that py-libp2p 0.8.1 sends atomically. Larger ones can interleave with another task's."""
 
 
 SEND_WINDOW_POLL_INTERVAL = 0.005
 """Seconds between checks of an exhausted send window. py-libp2p does not signal window updates."""
-
-
-class ProtocolRefusedError(PeerUnreachable):
-    """The other side has answered that it lacks a stream's protocol."""
 
 
 class Libp2pStream:

@@ -17,8 +17,7 @@ from swarmp2p.common.identity import ADDRESS_SIZE
 from swarmp2p.common.retries import Backoff
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable
 from swarmp2p.core.types import Address
-from swarmp2p.dataplane.network.interface import PREFIX, Host, Stream
-from swarmp2p.dataplane.network.libp2p_stream import ProtocolRefusedError
+from swarmp2p.dataplane.network.interface import PREFIX, Host, ProtocolRefusedError, Stream
 from swarmp2p.dataplane.network.messages import decode_cbor_list, encode_cbor_list, receive_frame, send_frames
 from swarmp2p.dataplane.network.neighborhood import NEEDS_ALL_SESSIONS, Links, Neighborhood, Notice
 

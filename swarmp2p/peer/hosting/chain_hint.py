@@ -3,6 +3,8 @@
 from contextlib import suppress
 from pathlib import Path
 
+from swarmp2p.common.file_names import CONTINUATION_PROPOSAL_FILE
+from swarmp2p.common.state_files import read_saved_command_state
 from swarmp2p.core.errors import ChainUnreachable, SwarmError
 
 _WRONG_URL_HINT_TEXT = "its URL is correct"
@@ -23,7 +25,13 @@ def _describe_chain_host(home: Path, manifest: Path) -> str | None:
     from swarmp2p.peer.hosting.stored_role import Role
 
     description = describe_home(home, manifest)
-    nodes = load_manifest(manifest).rpc
+    terms = load_manifest(manifest)
+    if read_saved_command_state(home / CONTINUATION_PROPOSAL_FILE).get("contract") == terms.contract.hex():
+        return (
+            "The founder proposes to continue in another contract, and training pauses until all founders have approved. "
+            "Keep `swarmp2p run` running, and run `swarmp2p accept` unless this site has approved already."
+        )
+    nodes = terms.rpc
     own_node = f"http://{description.settings.local_chain_address}"
     if description.role is Role.MANUAL or not all(node == own_node or node.startswith("/") for node in nodes):
         return None

@@ -136,7 +136,7 @@ class Follower:
             if contract != _NO_CONTRACT_YET and not isinstance(error, ConfigError):
                 self._declined.add(contract)
             if contract == _NO_CONTRACT_YET:
-                self._warn(f"This founder has not signed the terms of the next contract: {error}")
+                self._warn(f"This site has not signed the next contract's terms. {error}")
             else:
                 self._warn(f"This member does not follow the founder's order for the experiment {name!r}: {error}")
             return

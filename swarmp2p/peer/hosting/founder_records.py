@@ -308,6 +308,13 @@ class FounderRecords:
             )
             return
         self.sign(RoundLimit(self._next_id(), contract, rounds, view.round if view.phase is Phase.STOPPED else 0))
+        limit = self.roster.current.round_limits.get(contract)
+        if limit is None or limit.rounds != rounds:
+            _log.warning(
+                "The swarm continues to %d rounds only once enough co-founders have signed that. They find the decision "
+                "with proposals() or `swarmp2p vote list`, and pass its ID to sign() or `swarmp2p vote sign`",
+                self.roster.current.origin_of(contract).earlier_merges + rounds,
+            )
 
     def record_move(self, previous: Address, terms: Manifest, name: str, *, is_ordered: bool) -> None:
         self.sign(Move(self._next_id(), previous, terms.contract, name, terms.digest.hex(), is_ordered))

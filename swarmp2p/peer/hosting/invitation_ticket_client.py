@@ -78,6 +78,7 @@ class TicketClient:
                 return response.body
             _raise_if_server_refused(response)
             cause = "the inviter's node is not accepting invitation tickets at the moment"
+            hint = "Its port is open, so it may still be starting."
             if response.status == 429:
                 self._policy.pause(parse_retry_after(response.headers, None))
                 cause = "rate limited by the inviter's node"

@@ -400,7 +400,8 @@ class _Negotiation:
         offer = await self._step(yes=True)
         if offer.waits_for and not offer.invitations:
             raise PeerUnreachable(
-                f"This member's admission waits for the signature of {join_with_and(offer.waits_for)}.",
+                f"This member's admission waits until enough founders have signed it. Not yet signed by: "
+                f"{', '.join(offer.waits_for)}.",
                 "A co-founder finds it with proposals() or `swarmp2p vote list`, and its peer must run.",
             )
         return offer

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+from swarmp2p.common.file_names import MANIFEST_FILE
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
@@ -27,12 +28,14 @@ from swarmp2p.core.types import Address
 from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
 from swarmp2p.ml.merge.method_tensors import uses_auto
 from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_FILE
 from swarmp2p.programs.table_program import uses_default_model
 from swarmp2p.project.reviews.approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.reviews.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
 from swarmp2p.project.reviews.model_choice import describe_model_choice
 from swarmp2p.project.reviews.network import (
+    CHAIN_PORT_PURPOSE,
     LOOPBACK_ONLY,
     NODE_PORT_PURPOSE,
     NetworkSettings,
@@ -234,6 +237,8 @@ def warn_of_unapproved_ports_and_paths(
         return
     # Every review lists a port for the node. Moving it to the loopback interface, as `serve` does, allows nothing new.
     ports = [row for row in listening_port_rows(network) if row[1:] != (LOOPBACK_ONLY, NODE_PORT_PURPOSE)]
+    if describe_home(runner.home, runner.folder / MANIFEST_FILE).holds_listed_seat:  # The site has approved a move.
+        ports = [row for row in ports if row[2] != CHAIN_PORT_PURPOSE]
     current = [
         *format_table(["", "", ""], [*ports, *relay_rows(network)]),
         *sandbox_section(runner, program),

@@ -19,6 +19,7 @@ from swarmp2p.project.reviews.markdown import code_span, format_table, join_para
 from swarmp2p.project.reviews.validators import describe_validators
 
 LOOPBACK_ONLY = "This machine only"
+CHAIN_PORT_PURPOSE = "The blockchain's JSON-RPC API (HTTP)"
 NODE_PORT_PURPOSE = "The node's port, for members and for invited partners"
 _TRANSPORT_ENCRYPTION_LABEL = "Noise (libp2p) or TLS 1.3"
 _CONNECTIONS_TO_MEMBERS_LABEL = "The other members, at the addresses that they publish on the blockchain"
@@ -56,7 +57,7 @@ def listening_port_rows(network: NetworkSettings) -> list[tuple[str, str, str]]:
             reach = LOOPBACK_ONLY if is_loopback_url(f"http://{address}") else "This interface only"
         rows.append((code_span(address), reach, NODE_PORT_PURPOSE))
     if address := settings.local_chain_address:
-        rows.append((code_span(address), LOOPBACK_ONLY, "The blockchain's JSON-RPC API (HTTP)"))
+        rows.append((code_span(address), LOOPBACK_ONLY, CHAIN_PORT_PURPOSE))
     if network.mdns:
         rows.append((code_span("224.0.0.251:5353"), "The local network", "Finding members by multicast DNS (UDP)"))
     return rows

@@ -117,6 +117,18 @@ def test_neither_of_two_founders_admits_revokes_or_continues_alone(tmp_path):
         assert [each.manifest.max_rounds for each in asked][-1] == 4
 
 
+def test_a_host_that_raises_the_rounds_is_told_of_the_missing_signature(tmp_path, caplog):
+    learners = [CountingLearner(site, limit=9) for site in (1, 2)]
+    with ThreadPoolExecutor() as pool, Homes(tmp_path) as homes:
+        host, south = found(homes, pool, learners, members=2, rounds=1)
+        homes.wait_for(1, "founder", "south")
+        host.close()
+        homes.create(learners[0], rounds=2)
+        assert "continues to 2 rounds only once enough co-founders have signed" in caplog.text
+        south.sign(wait_for_decision(south, "continue").id)
+        homes.wait_for(2, "founder", "south")
+
+
 def test_a_new_experiment_needs_the_approval_of_all_remaining_founders(tmp_path, caplog):
     learners = [CountingLearner(site, limit=2) for site in (1, 2, 3)]
     with ThreadPoolExecutor() as pool, Homes(tmp_path) as homes:
