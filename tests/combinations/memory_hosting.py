@@ -84,7 +84,7 @@ def host_in_memory(patch, network):
     """Connect all peers to `network`, and return a dictionary that receives each deployed contract by its address."""
     chains = Chains()
 
-    async def deploy_swarm(draft, home, model, *, content, write):
+    async def deploy_swarm(draft, home, model, agreements, *, content, write):
         terms = founding.complete_draft_manifest(draft, model)
         log_draft_manifest_warnings(terms)
         terms = manifest_with_founder_signatures(terms, [agree(terms, home.key)])
