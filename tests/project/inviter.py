@@ -90,8 +90,10 @@ class Inviter:
         self.desk = PartnerTicketServer(self.folder, self.home.path, self.home.key, draft, print, partners)
 
     async def answer(self, who: bytes, target: bytes, asked: dict[str, Any]) -> bytes:
-        if self._founded is None and all(agreements := [*self.desk.agreements().values()]):
-            self._founded = (await deploy_swarm(self.desk.current_draft(), self.home, self._model, agreements)).manifest
+        draft = self.desk.current_draft()
+        agreements = [*self.desk.read_agreements(draft).values()]
+        if self._founded is None and len(agreements) == len(draft.founders) - 1:
+            self._founded = (await deploy_swarm(draft, self.home, self._model, agreements)).manifest
         async with RpcClient([self._rpc]) as rpc:
             if self._founded is not None:
                 self.desk.set_founded(

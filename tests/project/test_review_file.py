@@ -15,6 +15,7 @@ from swarmp2p.control.terms.program_bundle import MAX_SERIALIZED_BUNDLE_BYTES, T
 from swarmp2p.control.terms.summary import describe_privacy_budget
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.dataplane.dialing.relay_access import RelayString
+from swarmp2p.peer.hosting.founding_session import issue_founder_tickets
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
@@ -22,7 +23,6 @@ from swarmp2p.peer.options import resolve_evaluation_disclosure
 from swarmp2p.peer.status.event_log import describe_recent_events
 from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.founding import accept
-from swarmp2p.project.founding.open import _issue_invitation_tickets
 from swarmp2p.project.founding.partner_ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES
 from swarmp2p.project.reviews.approval import ReviewDocumentChangedError
 from swarmp2p.project.reviews.document import warn_of_unapproved_ports_and_paths
@@ -283,7 +283,7 @@ def test_an_expired_ticket_gets_a_new_secret_unless_it_has_a_holder(tmp_path):
         for name in holders
     }
     old["valid"] = tickets.put(IssuedInvitationTicket("valid", 1.0, 1, last_day=current_unix_day() + 1))
-    _issue_invitation_tickets(tickets, NodeSettings(partners=[*old]), ())
+    issue_founder_tickets(tickets, [*old], lambda name: IssuedInvitationTicket(name, 1.0, 1))
     new = tickets.all()
     assert {name: new[name].secret == old[name].secret for name in old} == {"lost": False, "held": True, "valid": True}
     assert new["valid"].last_day == old["valid"].last_day

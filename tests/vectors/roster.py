@@ -122,7 +122,6 @@ COFOUNDER = Key.from_seed("south")
 COFOUNDER_DOMAIN = b"swarmp2p roster cofounder 1\0" + FOUNDER.address
 COFOUNDER_FACTS: dict[str, dict[str, Any]] = {
     "a second signature on a decision": FACTS["revocation of a key"],
-    "terms": {"kind": "terms-signature", "founder": _key("south"), "terms": "05" * 32, "signature": "0a" * 65},
     "invitation": {
         "kind": "invitation-signature",
         "founder": _key("south"),

@@ -255,16 +255,6 @@ class SeatOffer(Fact):
 
 
 @dataclass(frozen=True, slots=True)
-class TermsSignature(Fact):
-    """A co-founder's agreement to the manifest with the digest `terms`, which a contract needs before it is deployed."""
-
-    KIND = "terms-signature"
-    founder: bytes
-    terms: str
-    signature: str
-
-
-@dataclass(frozen=True, slots=True)
 class InvitationSignature(Fact):
     """A co-founder's signature on an invitation to a membership that the roster grants."""
 
@@ -302,7 +292,6 @@ _FACT_TYPES: dict[str, type[Fact]] = {
         Pause,
         StatedSettings,
         SeatOffer,
-        TermsSignature,
         InvitationSignature,
     )
 }

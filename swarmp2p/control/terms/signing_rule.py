@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.roster_facts import Entry, Fact, InvitationSignature, TermsSignature
+from swarmp2p.control.terms.roster_facts import Entry, Fact, InvitationSignature
 from swarmp2p.core.errors import InvitationRefused
 from swarmp2p.core.types import Address
 
@@ -42,7 +42,7 @@ class SigningRule:
         fact = entry.fact
         if entry.cofounder and entry.cofounder not in self.cofounders:
             return False
-        if isinstance(fact, TermsSignature | InvitationSignature):
+        if isinstance(fact, InvitationSignature):
             return fact.founder == entry.cofounder != b""
         return fact.is_decision or not entry.cofounder
 

@@ -28,7 +28,6 @@ from swarmp2p.control.terms.roster_facts import (
     InvitationSignature,
     Revocation,
     SeatOffer,
-    TermsSignature,
 )
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
@@ -106,7 +105,7 @@ def find_expelled_in(record: Record) -> list[Address]:
 
 
 class Cofounder:
-    """A co-founder's part in a `FoundingSession`. The methods block.
+    """A co-founder's part in a `RosterFoundingSession`. The methods block.
 
     Args:
         home: Its home.
@@ -161,8 +160,8 @@ class Cofounder:
             and min(merges + proposed.max_rounds, UNLIMITED_ROUNDS) <= max(limits)
         )
 
-    def sign(self, offer: MembershipOffer, terms: Manifest) -> None:
-        """Sign approved terms, or once they have a contract, the invitations to it.
+    def sign(self, offer: MembershipOffer, terms: Manifest) -> list[str] | None:
+        """Return the agreement to approved terms, or once they have a contract, sign the invitations to it.
 
         Raises:
             InvitationRefused: If the terms would change the signing rule.
@@ -173,12 +172,12 @@ class Cofounder:
         if terms.contract == NO_ADDRESS:
             if len(terms.founders) <= len(roster.rule.cofounders):  # A revoked founder's signatures will stop counting.
                 file.endorse([entry for entry in roster.counted if entry.fact.is_decision], key)
-            file.sign([TermsSignature(key.address, terms.digest.hex(), agree(terms, key).signature.hex())], key)
-            return
+            return [str(terms.cid), agree(terms, key).signature.hex()]
         entries = [entry for decision in list_decisions(roster, terms) for entry in decision.entries]
         file.endorse([entry for entry in entries if self._comes_with_terms(entry.fact, offer, terms)], key)
         domain = domain_separator(Domain(terms.chain_id, terms.contract, bytes.fromhex(offer.salt)), keccak256)
         file.sign(sign_due_invitations(file.current, terms, domain, key), key)
+        return None
 
     def _comes_with_terms(self, fact: Fact, offer: MembershipOffer, terms: Manifest) -> bool:
         """Return whether approving terms includes a decision: that their founders are members, and seats on their chain."""
@@ -195,9 +194,7 @@ class Cofounder:
         """Return this founder's entries that an offer lacks. Those for which the host waits come last."""
 
         def is_awaited(entry: Entry) -> bool:
-            fact = entry.fact
-            is_hosts_invitation = isinstance(fact, InvitationSignature) and fact.key == self._file.founder
-            return is_hosts_invitation or isinstance(fact, TermsSignature)
+            return isinstance(entry.fact, InvitationSignature) and entry.fact.key == self._file.founder
 
         known = {Entry.parse(entry).id for entry in offer.roster}
         own = [entry for entry in self._file.current.entries.values() if entry.cofounder == self._key.address]

@@ -47,7 +47,13 @@ from swarmp2p.peer.hosting.experiments import (
     select_experiment,
 )
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.founding_session import FoundingSession, Proposal, open_ticket_port
+from swarmp2p.peer.hosting.founding_session import (
+    FoundingSession,
+    Proposal,
+    RosterFoundingSession,
+    issue_founder_tickets,
+    open_ticket_port,
+)
 from swarmp2p.peer.hosting.handover import sign_handover
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.home_repair import other_key_error, repair_first_model, repair_home
@@ -70,7 +76,8 @@ from swarmp2p.peer.hosting.stored_role import Role, read_role, require_no_lost_f
 from swarmp2p.peer.hosting.succession import deploy_experiment, invite_founder, store_best_model, waiting_for
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
-from swarmp2p.peer.hosting.ticket_planning import format_ticket
+from swarmp2p.peer.hosting.ticket_planning import format_ticket, plan_ticket
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.method_choice import save_founders_model, use_default_method
 from swarmp2p.peer.metric_choice import with_learner_metric
@@ -434,10 +441,13 @@ class _Founding:
         self._cofounders = cofounders
         self._on_ticket = on_ticket
         records = FounderRecords(self.home.path, self.home.key)
-        for name in records.tickets.all().keys() - {*cofounders} if cofounders else ():
-            records.tickets.remove(name)
-        for name in cofounders:
-            records.issue(name)
+
+        def plan(name: str) -> IssuedInvitationTicket:
+            others = {other: issued for other, issued in records.tickets.all().items() if other != name}
+            return plan_ticket(others, name, records.has_validators)
+
+        if cofounders:
+            issue_founder_tickets(records.tickets, cofounders, plan)
 
     async def run(self, reach: Reach, network: PeerNetwork | None) -> None:
         """Do the missing steps. `network` is that of the founder's validator, if it has one."""
@@ -451,7 +461,9 @@ class _Founding:
             if len(terms.founders) > 1:
                 host, tls = await stack.enter_async_context(open_ticket_port(home, setup.options, reach, network))
                 assert tls is not None
-                session = FoundingSession(setup.manifest, records, terms, self._describe(records, terms), setup.report)
+                session = RosterFoundingSession(
+                    setup.manifest, records, terms, self._describe(records, terms), setup.report
+                )
                 stack.enter_context(session.serving(tls.relay))
                 if self._on_ticket is not None and self._cofounders:
                     tickets = records.tickets.all()

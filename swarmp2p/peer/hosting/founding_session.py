@@ -1,17 +1,22 @@
 """The host's side of founding a contract with co-founders: the first one of a swarm, or any that succeeds it.
 
-The co-founders may have no chain and no connection yet, so they poll the host's ticket port (see `cofounder`). Each request
-and each offer carries the roster, and so every signature is stored, and either side may be killed at any time.
+The co-founders may have no chain and no connection yet, so they poll the host's ticket port. The host stores each signature,
+so either side may be killed at any time.
 
 1. In a new swarm, the host waits until each co-founder has presented its ticket, which names its key.
-2. The host offers the terms, still without a contract. Each co-founder that approves adds a `TermsSignature`.
+2. The host offers the terms, still without a contract. Each co-founder that approves sends its agreement.
 3. With those of all founders, the host deploys the contract, and offers the same terms with its address.
 4. The co-founders sign the invitations. Once the host's own has a quorum, it starts, and they join like any member.
+
+`FoundingSession` collects the keys and the agreements for every swarm. `RosterFoundingSession` also exchanges the roster (see
+`cofounder`), from which the invitations follow. A new project has no roster yet, so its founders sign invitations as its
+members do later (see `ticket_server`).
 """
 
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
+from enum import StrEnum
 from pathlib import Path
 
 import trio
@@ -24,11 +29,10 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.roster import Standing
-from swarmp2p.control.terms.roster_facts import TermsSignature
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.eip712 import Domain, domain_separator
-from swarmp2p.core.errors import AgreementMissing, ConfigError, MessageRefused
+from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.core.types import NO_ADDRESS, Address
 from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
@@ -47,12 +51,17 @@ from swarmp2p.peer.hosting.ticket_messages import (
     StepRequest,
 )
 from swarmp2p.peer.hosting.ticket_server import NotReadyError, TicketServer
-from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.peer.startup import PeerNetwork, open_network
 
-_POLL_INTERVAL = 1.0
-"""Seconds between checks for what a command has added to the roster, such as the revocation of a lost co-founder."""
+
+class Awaited(StrEnum):
+    """What the host waits for the co-founders to do."""
+
+    TICKET = "to present a ticket"
+    AGREEMENT = "to approve the terms"
+    INVITATION = "to sign the invitations"
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +94,127 @@ async def open_ticket_port(
         yield opened
 
 
+def issue_founder_tickets(
+    tickets: TicketStore,
+    names: Sequence[str],
+    plan: Callable[[str], IssuedInvitationTicket],
+    renew: Collection[str] = (),
+) -> None:
+    """Give each co-founder of a new swarm a valid ticket with the limits that `plan` returns, and remove all other tickets.
+
+    A ticket from an interrupted call keeps its secret and its holder, unless it is named in `renew`.
+    """
+    existing = tickets.all()
+    for name in existing.keys() - {*names}:
+        tickets.remove(name)
+    for name in names:
+        issued = plan(name)
+        kept = None if name in renew else existing.get(name)
+        # An expired secret may have leaked from a mailbox. It is extended only if it is bound to its holder's key.
+        if kept is not None and (not kept.has_expired or kept.holder):
+            last_day = issued.last_day if kept.has_expired else kept.last_day
+            issued = replace(kept, days=issued.days, max_weight=issued.max_weight, seat=issued.seat, last_day=last_day)
+        tickets.put(issued)
+
+
 class FoundingSession(TicketServer):
-    """The ticket server that collects the co-founders' signatures for one contract.
+    """A ticket server that collects the co-founders' keys and agreements. A subclass offers them the terms.
+
+    `cofounders` are the names on their tickets in a new swarm. See `TicketServer` for the other arguments.
+    """
+
+    _POLL_INTERVAL = 1.0
+    """Seconds between checks for what a command has changed, such as the revocation of a lost co-founder."""
+
+    def __init__(
+        self,
+        manifest: Path,
+        home: Path,
+        key: Key,
+        terms: Manifest,
+        report: Callable[[str], object],
+        cofounders: Sequence[str] = (),
+    ) -> None:
+        super().__init__(manifest, home, key, terms, report)
+        self._cofounders = cofounders
+        self._agreements_without_ticket: dict[Address, tuple[str, str]] = {}
+        self._notice = ""
+
+    async def wait_for_keys(self) -> tuple[Address, ...]:
+        """Return the founders of a new swarm, once each co-founder has presented its ticket."""
+        while True:
+            tickets = self._tickets.all()
+            keys = [key for name in self._cofounders if (key := tickets[name].address) is not None]
+            if len(keys) == len(self._cofounders):
+                return self._key.address, *keys
+            await self._wait([name for name in self._cofounders if tickets[name].address is None], Awaited.TICKET)
+
+    async def collect_agreements(self, terms: Manifest) -> tuple[tuple[Address, ...], list[Agreement]]:
+        """Return the founders that remain, and the co-founders' agreements to the completed `terms` with those founders."""
+        while True:
+            offered = await self._propose(terms)
+            agreements = self.read_agreements(offered)
+            if not (missing := [key for key in offered.founders[1:] if key not in agreements]):
+                return offered.founders, [*agreements.values()]
+            await self._wait([*map(self._name, missing)], Awaited.AGREEMENT)
+
+    async def _propose(self, terms: Manifest) -> Manifest:
+        """Return the terms that the co-founders are asked to sign at present."""
+        return terms
+
+    def read_agreements(self, terms: Manifest) -> dict[Address, Agreement]:
+        """Return the agreements of those co-founders that have signed exactly these terms."""
+        stored = {issued.address: issued.agreement for issued in self._tickets.all().values()}
+        agreements = {}
+        for key in terms.founders[1:]:
+            cid, signature = stored.get(key) or self._agreements_without_ticket.get(key, ("", ""))
+            if cid == str(terms.cid):
+                agreements[key] = Agreement(cid, bytes.fromhex(signature))
+        return agreements
+
+    def _record_agreement(self, terms: Manifest, caller: Address, request: StepRequest) -> None:
+        """Store a co-founder's agreement to `terms`, if its request has a new one.
+
+        Raises:
+            AgreementMissing: If the signature is not the caller's.
+        """
+        cid, signature = request.agreement or ("", "")
+        if cid != str(terms.cid) or caller not in terms.founders[1:] or caller in self.read_agreements(terms):
+            return
+        build_founder_approval_from_signature(terms, caller, bytes.fromhex(signature))
+        issued = next((issued for issued in self._tickets.all().values() if issued.address == caller), None)
+        if issued is None:  # The host's files may be from a backup. After a restart, the co-founder sends it again.
+            self._agreements_without_ticket[caller] = cid, signature
+        else:
+            self._tickets.put(replace(issued, agreement=(cid, signature), declined=False), is_update=True)
+        self._report(f"{self._name(caller)} has approved the swarm settings.")
+        self.changed.set()
+
+    async def _wait(self, names: Sequence[str], awaited: Awaited) -> None:
+        self._show_wait(names, awaited)
+        with trio.move_on_after(self._POLL_INTERVAL):
+            await self.changed.wait()
+        self.changed = trio.Event()
+
+    def _show_wait(self, names: Sequence[str], awaited: Awaited) -> None:
+        notice = f"Waiting for {join_with_and(names)} {awaited}."
+        if declined := self._list_declined(names):
+            notice += f" {join_with_and(declined)} declined."
+        if notice != self._notice:
+            self._notice = notice
+            self._report(notice)
+
+    def _list_declined(self, names: Sequence[str]) -> list[str]:
+        tickets = self._tickets.all()
+        return [name for name in names if name in tickets and tickets[name].declined]
+
+    def _name(self, key: Address) -> str:
+        on_tickets = {issued.address: name for name, issued in self._tickets.all().items()}
+        return on_tickets.get(key) or f"0x{key.hex()[:8]}"
+
+
+class RosterFoundingSession(FoundingSession):
+    """A session whose requests and offers carry the roster, for members with their own learner and for any later contract.
 
     Args:
         manifest: The path of the host's `swarm.toml`.
@@ -104,14 +232,13 @@ class FoundingSession(TicketServer):
         proposal: Proposal,
         report: Callable[[str], object],
     ) -> None:
-        super().__init__(manifest, records.home, records.key, draft, report)
+        super().__init__(manifest, records.home, records.key, draft, report, proposal.cofounders)
         self._records = records
         self._proposal = proposal
         self._tickets = records.tickets
         self._offered: Manifest | None = None
         self._salt = b""
         self._header = b""
-        self._notice = ""
 
     @contextmanager
     def serving(self, relay: ConnectionAndRpcRelay) -> Iterator[None]:
@@ -130,52 +257,25 @@ class FoundingSession(TicketServer):
 
     # The steps
 
-    async def wait_for_keys(self) -> tuple[Address, ...]:
-        """Return the founders of a new swarm, once each co-founder has presented its ticket."""
-        names = self._proposal.cofounders
-        while True:
-            tickets = self._tickets.all()
-            keys = [key for name in names if (key := tickets[name].address) is not None]
-            if len(keys) == len(names):
-                return self._key.address, *keys
-            await self._wait([name for name in names if tickets[name].address is None], "to present a ticket")
-
-    async def collect_agreements(self, terms: Manifest) -> tuple[tuple[Address, ...], list[Agreement]]:
-        """Return the founders that remain, and the co-founders' agreements to the completed `terms` with those founders.
-
-        Raises:
-            ConfigError: If fewer founders remain than a decision needs.
-        """
+    async def _propose(self, terms: Manifest) -> Manifest:
+        """Leave out the revoked founders, or raise `ConfigError` if fewer remain than a decision needs."""
         self._terms = terms
         file = self._records.roster
         await trio.to_thread.run_sync(file.adopt_rule, terms)
-        while True:
-            roster = await trio.to_thread.run_sync(file.refresh)
-            founders = (*(key for key in terms.founders if key not in roster.revoked),)
-            if len(founders) < terms.k_invite or self._key.address not in founders:
-                raise ConfigError(
-                    f"The swarm cannot continue in another contract, because that needs its hosting founder and "
-                    f"{terms.k_invite} founders in all, and some have been revoked.",
-                    "Create a new swarm, with the last model as `initial_model`.",
-                )
-            if founders != terms.founders:  # The signatures of those who are left out will no longer count.
-                decisions = [entry for entry in roster.counted if entry.fact.is_decision]
-                await trio.to_thread.run_sync(file.endorse, decisions, self._key)
-            chain_id = Genesis.parse(self._genesis).chain_id if self._genesis else 1
-            self._offered = replace(terms, founders=founders, agreement=()).with_contract(chain_id, NO_ADDRESS)
-            agreements = self._read_agreements(self._offered)
-            if not (missing := [key for key in founders[1:] if key not in agreements]):
-                return founders, [*agreements.values()]
-            await self._wait([*map(self._name, missing)], "to approve the terms")
-
-    def _read_agreements(self, terms: Manifest) -> dict[Address, Agreement]:
-        agreements = {}
-        for fact in self._records.roster.current.facts(TermsSignature):
-            if fact.terms == terms.digest.hex() and fact.founder in terms.founders:
-                with suppress(ValueError, AgreementMissing):
-                    signature = bytes.fromhex(fact.signature)
-                    agreements[fact.founder] = build_founder_approval_from_signature(terms, fact.founder, signature)
-        return agreements
+        roster = file.current
+        founders = (*(key for key in terms.founders if key not in roster.revoked),)
+        if len(founders) < terms.k_invite or self._key.address not in founders:
+            raise ConfigError(
+                f"The swarm cannot continue in another contract, because that needs its hosting founder and "
+                f"{terms.k_invite} founders in all, and some have been revoked.",
+                "Create a new swarm, with the last model as `initial_model`.",
+            )
+        if founders != terms.founders:  # The signatures of those who are left out will no longer count.
+            decisions = [entry for entry in roster.counted if entry.fact.is_decision]
+            await trio.to_thread.run_sync(file.endorse, decisions, self._key)
+        chain_id = Genesis.parse(self._genesis).chain_id if self._genesis else 1
+        self._offered = replace(terms, founders=founders, agreement=()).with_contract(chain_id, NO_ADDRESS)
+        return self._offered
 
     async def collect_invitation(self, terms: Manifest, *, is_observer: bool) -> Invitation:
         """Return the host's invitation to the deployed swarm `terms`, once enough co-founders have signed it."""
@@ -183,7 +283,7 @@ class FoundingSession(TicketServer):
             self._salt = (await contract.state()).salt
         domain = domain_separator(Domain(terms.chain_id, terms.contract, self._salt), keccak256)
         self._terms = self._offered = terms
-        if self._proposal.cofounders:
+        if self._cofounders:
             await trio.to_thread.run_sync(self._records.admit_founders, terms)
         while True:
             roster = await trio.to_thread.run_sync(self._records.roster.refresh)
@@ -191,22 +291,10 @@ class FoundingSession(TicketServer):
                 weight = 0 if is_observer else admission.max_weight
                 if invitation := complete_invitation(roster, terms, domain, self._key, self._key.address, weight):
                     return invitation
-            await self._wait([*map(self._name, terms.founders[1:])], "to sign the invitations")
-
-    async def _wait(self, names: Sequence[str], purpose: str) -> None:
-        notice = f"Waiting for {join_with_and(names)} {purpose}."
-        if declined := [name for name, issued in self._tickets.all().items() if issued.declined and name in names]:
-            notice += f" {join_with_and(declined)} declined."
-        if notice != self._notice:
-            self._notice = notice
-            self._report(notice)
-        with trio.move_on_after(_POLL_INTERVAL):
-            await self.changed.wait()
-        self.changed = trio.Event()
+            await self._wait([*map(self._name, terms.founders[1:])], Awaited.INVITATION)
 
     def _name(self, key: Address) -> str:
-        on_tickets = {issued.address: name for name, issued in self._tickets.all().items()}
-        return self._records.roster.current.names.get(key) or on_tickets.get(key) or f"0x{key.hex()[:8]}"
+        return self._records.roster.current.names.get(key) or super()._name(key)
 
     # Requests
 
@@ -214,9 +302,9 @@ class FoundingSession(TicketServer):
         if caller in self._terms.founders[1:]:
             if (admission := self._records.roster.current.admissions.get(caller)) is not None:
                 return IssuedInvitationTicket.of(admission)
-            if not self._proposal.cofounders:  # The host's backup is older than the founders' admissions.
+            if not self._cofounders:  # The host's backup is older than the founders' admissions.
                 return IssuedInvitationTicket(self._name(caller), 0, 0, holder=caller.hex(), used=True)
-        if not self._proposal.cofounders:
+        if not self._cofounders:
             raise NotReadyError
         return super()._authenticate(caller, presented_proof)
 
@@ -246,6 +334,7 @@ class FoundingSession(TicketServer):
             except MessageRefused as refusal:
                 raise ValueError(refusal.args[0]) from None
             self.changed.set()
+        self._record_agreement(terms, caller, request)
         return replace(
             offer,
             terms=render(self._shared_terms(terms)),

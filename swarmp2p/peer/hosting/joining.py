@@ -455,6 +455,7 @@ class _Negotiation:
             if home.key.address not in terms.manifest.founders[1:]:
                 raise ConfigError("The proposed swarm does not list this member as a founder.", CONTACT_INVITER_HINT)
             await trio.to_thread.run_sync(cofounder.receive, offer, terms.manifest)
+            agreement = None
             if not cofounder.list_unsent(offer):  # Otherwise, they may change the proposal.
                 # Passing a ticket approves a new swarm, but not the successor of one whose manifest this home has lost.
                 used = read_saved_command_state(home.path / DEVICE_STATE_FILE).get("ticket")
@@ -466,10 +467,12 @@ class _Negotiation:
                         "Start it with join() and an `approve` function.",
                     )
                 await self._require_consent(offer, terms)
-                await trio.to_thread.run_sync(cofounder.sign, offer, terms.manifest)
-            if not (unsent := cofounder.list_unsent(offer)):
+                agreement = await trio.to_thread.run_sync(cofounder.sign, offer, terms.manifest)
+            if unsent := cofounder.list_unsent(offer):
+                agreement = None  # The host deploys once it has the agreements, so it must get the entries first.
+            else:
                 await trio.sleep(INITIAL_RETRY_DELAY)
-            if not (offer := await self._step(roster=unsent)).is_proposal:
+            if not (offer := await self._step(roster=unsent, agreement=agreement)).is_proposal:
                 return offer
         raise PeerUnreachable("This co-founder has signed, and waits for the others.", "Leave it running.")
 

@@ -38,7 +38,7 @@ from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.experiments import Restart, other_experiments, prepare_staging
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.founding_session import FoundingSession, Proposal
+from swarmp2p.peer.hosting.founding_session import FoundingSession, Proposal, RosterFoundingSession
 from swarmp2p.peer.hosting.handover import HandoverPlan, sign_handover
 from swarmp2p.peer.hosting.model_conversion import convert_like
 from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
@@ -56,7 +56,7 @@ async def deploy_experiment(
     home: Home,
     draft: Manifest,
     model: Path,
-    store: ContentStore,
+    store: ContentStore | None,
     write: Callable[[Founded], None],
     session: FoundingSession | None = None,
 ) -> Manifest:
@@ -96,7 +96,11 @@ async def _skip_used_addresses(draft: Manifest, key: Key, used: Collection[str])
 
 
 async def invite_founder(
-    records: FounderRecords, terms: Manifest, folder: Path, max_weight: int, session: FoundingSession | None = None
+    records: FounderRecords,
+    terms: Manifest,
+    folder: Path,
+    max_weight: int,
+    session: RosterFoundingSession | None = None,
 ) -> None:
     """Store the founder's own invitation to its new swarm in `folder`. The co-founders of a `session` must sign it."""
     if terms.max_rounds == UNLIMITED_ROUNDS:
@@ -185,7 +189,7 @@ async def hand_over(
         if len(draft.founders) > 1:
             assert ctx.tls is not None  # The co-founders have come through its ticket server.
             proposal = Proposal(name, plan.origin.earlier_merges, initial)
-            session = FoundingSession(folder / MANIFEST_FILE, records, draft, proposal, report)
+            session = RosterFoundingSession(folder / MANIFEST_FILE, records, draft, proposal, report)
             stack.enter_context(session.serving(ctx.tls.relay))
         founded = await deploy_experiment(home, draft.with_contract(0, b""), initial, ctx.content, write, session)
         await invite_founder(records, founded, folder, max_weight, session)

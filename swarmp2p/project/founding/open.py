@@ -1,6 +1,6 @@
 """The founder's side of `swarmp2p open`, which founds a project's swarm with the named partners.
 
-It runs a small ticket server on top of `control.admin.founding`, and returns once this member can join. Progress is
+It runs the peer's `FoundingSession` with the project's files and messages, and returns once this member can join. Progress is
 stored in the home directory, so an interrupted command can be run again.
 """
 
@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -20,7 +21,7 @@ from swarmp2p.common.home import Home
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
-from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, deploy_swarm, require_printable_name
+from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, require_printable_name
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.outages import retry_until_chain_reachable
 from swarmp2p.control.chain.rpc import RpcClient
@@ -33,12 +34,11 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
 from swarmp2p.dataplane.dialing.relay_list import read_relays, save_relays
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
-from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.ml.merge.registry import require_current_rule
 from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.connections.relay_access import enable_rpc_proxy
-from swarmp2p.peer.connections.transfers import open_tls_connection_manager
+from swarmp2p.peer.hosting.founding_session import Awaited, issue_founder_tickets, open_ticket_port
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, address_set_fingerprint
 from swarmp2p.peer.hosting.local_chain import EMBEDDED_CHAIN_WARNING, run_chain_for_founding, run_embedded_chain
 from swarmp2p.peer.hosting.node_settings import (
@@ -47,7 +47,9 @@ from swarmp2p.peer.hosting.node_settings import (
     INVITATION_FILE,
     NodeSettings,
 )
+from swarmp2p.peer.hosting.succession import deploy_experiment
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore, require_valid_member_name
+from swarmp2p.peer.options import PeerOptions
 from swarmp2p.programs.earlier_fits import count_earlier_fits
 from swarmp2p.programs.project_dir import (
     COMPLIANCE_REVIEW_FILE,
@@ -150,13 +152,14 @@ def found_swarm_and_invite_partners(
         if terms is None:
             terms, settings = _prepare_swarm_manifest(runner, home, settings, options.validators, report)
         settings.save(home.path)
-        _issue_invitation_tickets(TicketStore(home.path), settings, options.renew)
+        plan = partial(IssuedInvitationTicket, days=settings.days, max_weight=settings.max_weight)
+        issue_founder_tickets(TicketStore(home.path), settings.partners, plan, options.renew)
         with_names(names_file(folder / MANIFEST_FILE), {f"0x{home.key.address.hex()}": settings.name})
         notices = DashboardStatusMessageWriter(home.path, "open", terms.name, terms.purpose)
         stack.callback(notices.end, command_terminated_message("open"))
         if keep_chain is not None:
             keep_chain.enter_context(run_embedded_chain(home.path))
-        run_with_safe_interrupts(_SwarmFoundingSession(runner, home, settings, terms, notices, report).run)
+        run_with_safe_interrupts(_PartnerFounding(folder, home, settings, terms, notices, report).run, home)
 
 
 def apply_founding_options(
@@ -310,21 +313,6 @@ def _validate_purpose_and_contact_files(
         )
 
 
-def _issue_invitation_tickets(tickets: TicketStore, settings: NodeSettings, renew: Collection[str]) -> None:
-    """Give every partner site a valid invitation ticket, and remove all other tickets."""
-    existing = tickets.all()
-    for name in existing.keys() - {*settings.partners}:
-        tickets.remove(name)
-    for name in settings.partners:
-        issued = IssuedInvitationTicket(name, settings.days, settings.max_weight)
-        kept = None if name in renew else existing.get(name)
-        # An expired secret may have leaked from a mailbox. It is extended only if it is bound to its holder's key.
-        if kept is not None and (not kept.has_expired or kept.holder):
-            last_day = issued.last_day if kept.has_expired else kept.last_day
-            issued = replace(kept, days=settings.days, max_weight=settings.max_weight, last_day=last_day)
-        tickets.put(issued)
-
-
 def describe_tickets(tickets: Mapping[str, InvitationTicket], folder: ProjectDir) -> str:
     """Return the commands that the founder sends to the partners, with instructions."""
     lines = ["Send each partner their command below over a trusted channel:\n"]
@@ -335,43 +323,39 @@ def describe_tickets(tickets: Mapping[str, InvitationTicket], folder: ProjectDir
     return "\n".join(lines)
 
 
-class _SwarmFoundingSession:
-    """The server that collects the founders' signatures on a new swarm's settings, deploys its contract, and gets the
-    founders' membership invitations signed.
-    """
+class _PartnerFounding(PartnerTicketServer):
+    """The founding session of `swarmp2p open`, which tells the operator and the dashboard what it waits for."""
+
+    _POLL_INTERVAL = DASHBOARD_MESSAGE_REFRESH_INTERVAL
 
     def __init__(
         self,
-        runner: TrainingScriptRunner,
+        folder: ProjectDir,
         home: Home,
         settings: NodeSettings,
         terms: Manifest,
         notices: DashboardStatusMessageWriter,
         report: Callable[[str], None],
     ) -> None:
-        self._folder, self._home, self._settings, self._terms = runner.folder, home, settings, terms
-        self._notices, self._report = notices, report
-        self._tickets = TicketStore(home.path)
-        self._ticket_server = PartnerTicketServer(runner.folder, home.path, home.key, terms, report, settings.partners)
+        super().__init__(folder, home.path, home.key, terms, report, settings.partners)
+        self._settings = settings
+        self._notices = notices
         self._endpoints: list[tuple[str, int]] = []
 
-    async def run(self) -> None:
-        secret, settings = self._home.key.secret, self._settings
-        listen = settings.listen_addresses(str(self._home.key.peer_id))
-        reach = Reach(self._home, self._terms.settings, takes_guests=True)
-        async with (
-            run_chain_for_founding(self._home, settings),
-            open_host(secret, listen, settings.announce) as host,
-            open_tls_connection_manager(host, secret, dialer=reach.dialer) as tls,
-            reach.be_reachable(tls),
-        ):
-            host.set_members(frozenset())
+    async def run(self, home: Home) -> None:
+        settings = self._settings
+        listen = settings.listen_addresses(str(home.key.peer_id))
+        options = PeerOptions(learner=None, home=home.path, listen=listen, announce=settings.announce)
+        reach = Reach(home, self._terms.settings, takes_guests=True)
+        async with run_chain_for_founding(home, settings), open_ticket_port(home, options, reach, None) as (host, tls):
+            assert tls is not None
             self._endpoints = [host_and_port(Multiaddr(multiaddr)) for multiaddr in host.multiaddrs()]
-            if not self._terms.founded:
-                self._ticket_server.attach(tls.relay)
+            terms = self._terms
+            if not terms.founded:
+                self.attach(tls.relay)
                 self._print_tickets()
-                await self._deploy_when_agreed()
-            await self._collect_invitation_signatures(tls.relay)
+                terms = await self._deploy(home)
+            await self._obtain_invitation(terms, tls.relay)
 
     def _print_tickets(self) -> None:
         waiting = [
@@ -382,51 +366,40 @@ class _SwarmFoundingSession:
                 f"{COMPLIANCE_REVIEW_FILE} describes what this site shares, and each partner gets a similar document."
             )
             tickets = {
-                item.name: item.ticket(self._terms.name, self._home.key, self._endpoints, self._home.path)
-                for item in waiting
+                item.name: item.ticket(self._terms.name, self._key, self._endpoints, self._home) for item in waiting
             }
             self._report(describe_tickets(tickets, self._folder))
         returning = [name for name in self._settings.partners if name not in {item.name for item in waiting}]
-        if returning and count_earlier_fits(self._home.path):
+        if returning and count_earlier_fits(self._home):
             self._report(
                 f"Ask {join_with_and(returning)} to run `swarmp2p accept --again` in the project folder, with no ticket."
             )
 
-    async def _wait_for_progress(self, notice: StatusMessageWithHints) -> None:
-        """Show the status message `notice`, and wait until a partner site takes its next step toward joining or
-        `DASHBOARD_MESSAGE_REFRESH_INTERVAL` seconds have passed.
-        """
-        if self._notices.show(notice):
-            self._report(format_status_message_with_hints(notice))
-        with trio.move_on_after(DASHBOARD_MESSAGE_REFRESH_INTERVAL):
-            await self._ticket_server.changed.wait()
-        self._ticket_server.changed = trio.Event()
-
-    async def _deploy_when_agreed(self) -> None:
-        while pending := [name for name, signed in self._ticket_server.agreements().items() if signed is None]:
-            tickets = self._tickets.all()
-            absent = [name for name in pending if tickets[name].address is None]
-            if declined := [name for name in pending if tickets[name].declined]:
-                await self._wait_for_progress(_partners_declined_to_join_message(declined))
-            else:
-                await self._wait_for_progress(
-                    self._awaiting_tickets_notice(absent) if absent else _awaiting_partner_approval_message(pending)
-                )
-        agreements = [agreement for agreement in self._ticket_server.agreements().values() if agreement is not None]
-        draft = replace(self._ticket_server.current_draft(), purpose_file=find_swarm_purpose_file(self._home.path))
-
+    async def _deploy(self, home: Home) -> Manifest:
         def write(founded: Founded) -> None:
             write_file_readable_by_others(self._folder / MANIFEST_FILE, render(founded.manifest))
 
+        founders = await self.wait_for_keys()
+        draft = replace(self._terms, founders=founders, purpose_file=find_swarm_purpose_file(home.path))
         model = self._folder / INITIAL_MODEL_FILE
-        founded = await retry_until_chain_reachable(
-            lambda: deploy_swarm(draft, self._home, model, agreements, write=write)
-        )
-        self._terms = founded.manifest
+        terms = await retry_until_chain_reachable(lambda: deploy_experiment(home, draft, model, None, write, self))
         self._report(
-            f"Created the swarm {self._terms.name}. All founders should see this key fingerprint: "
-            f"{address_set_fingerprint(*self._terms.founders)}"
+            f"Created the swarm {terms.name}. All founders should see this key fingerprint: "
+            f"{address_set_fingerprint(*terms.founders)}"
         )
+        return terms
+
+    def _show_wait(self, names: Sequence[str], awaited: Awaited) -> None:
+        if awaited is Awaited.INVITATION:
+            notice = _invitations_need_signatures_message(names)
+        elif declined := self._list_declined(self._cofounders):
+            notice = _partners_declined_to_join_message(declined)
+        elif awaited is Awaited.TICKET:
+            notice = self._awaiting_tickets_notice(names)
+        else:
+            notice = _awaiting_partner_approval_message(names)
+        if self._notices.show(notice):
+            self._report(format_status_message_with_hints(notice))
 
     def _awaiting_tickets_notice(self, names: Sequence[str]) -> StatusMessageWithHints:
         addresses = " or ".join(format_host_port(*endpoint) for endpoint in self._endpoints)
@@ -434,7 +407,7 @@ class _SwarmFoundingSession:
             f"Partners must be able to reach {addresses}. For partners on other machines, open that port in your "
             "firewall, pass an address that forwards to it with `--announce`, or use a relay with `--relay`."
         )
-        if relays := read_relays(self._home.path):
+        if relays := read_relays(self._home):
             addresses = " or ".join(format_host_port(*relay.endpoints[0]) for relay in relays)
             advice = f"You and the partners must be able to reach the relay at {addresses}."
         return (
@@ -443,28 +416,28 @@ class _SwarmFoundingSession:
             advice,
         )
 
-    async def _collect_invitation_signatures(self, relay: ConnectionAndRpcRelay) -> None:
-        terms, settings, key, ticket_server = self._terms, self._settings, self._home.key, self._ticket_server
+    async def _obtain_invitation(self, terms: Manifest, relay: ConnectionAndRpcRelay) -> None:
+        settings = self._settings
         async with RpcClient.of(terms) as rpc:
-            contract = SwarmContract(rpc, terms.contract, key.secret)
+            contract = SwarmContract(rpc, terms.contract, self._key.secret)
             config = await retry_until_chain_reachable(lambda: contract.check(terms.digest))
             enable_rpc_proxy(relay, rpc, contract, terms, config)
-            ticket_server.set_founded(terms, contract, rpc.now)
-            ticket_server.attach(relay)
+            self.set_founded(terms, contract, rpc.now)
+            self.attach(relay)
             while not (
                 invitation := await retry_until_chain_reachable(
-                    lambda: ticket_server.own_invitation(settings.days, settings.max_weight)
+                    lambda: self.own_invitation(settings.days, settings.max_weight)
                 )
             ):
-                await self._wait_for_progress(_invitations_need_signatures_message(settings.partners))
-            invitation.save(self._home.path / INVITATION_FILE)
+                await self._wait(settings.partners, Awaited.INVITATION)
+            invitation.save(self._home / INVITATION_FILE)
             # The port is closed while the training script starts, so let the active partners join first.
             with trio.move_on_after(PARTNER_JOIN_TIMEOUT):
                 while True:
                     members = {member.owner for member in (await retry_until_chain_reachable(contract.state)).members}
                     if all(
                         holder in members or trio.current_time() > last_request + 2 * DASHBOARD_MESSAGE_REFRESH_INTERVAL
-                        for holder, last_request in ticket_server.last_request_times.items()
+                        for holder, last_request in self.last_request_times.items()
                     ):
                         break
                     await trio.sleep(0.5)

@@ -1,7 +1,7 @@
-"""The ticket server of a project, which also offers the training script and collects the founders' signatures."""
+"""The ticket server of a project, which also offers the training script and the other files that a partner reviews."""
 
 import hashlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
@@ -9,13 +9,13 @@ from pathlib import Path
 
 from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.common.identity import Key
-from swarmp2p.control.terms.founder_agreement import Agreement, founders_yet_to_sign, manifest_with_founder_signatures
 from swarmp2p.control.terms.invitation import Invitation, require_enough_inviter_signatures
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.errors import ConfigError, InvitationRefused
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
+from swarmp2p.peer.hosting.founding_session import FoundingSession
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.invitation_ticket import (
     address_set_fingerprint,
@@ -25,7 +25,6 @@ from swarmp2p.peer.hosting.ticket_messages import (
     MembershipOffer,
     StepRequest,
 )
-from swarmp2p.peer.hosting.ticket_server import TicketServer
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.project.program_versions import TrainingScriptStore
@@ -39,7 +38,7 @@ MAX_SWARM_PURPOSE_FILE_BYTES = 32 * 2**20
 """The size limit for the document that states a swarm's purpose."""
 
 
-class PartnerTicketServer(TicketServer):
+class PartnerTicketServer(FoundingSession):
     """A ticket server for partners who review a project's files, before or after the swarm is founded.
 
     Args:
@@ -65,11 +64,10 @@ class PartnerTicketServer(TicketServer):
         key: Key,
         terms: Manifest,
         report: Callable[[str], None],
-        founders: Iterable[str] = (),
+        founders: Sequence[str] = (),
     ) -> None:
-        super().__init__(folder / MANIFEST_FILE, home, key, terms, report)
+        super().__init__(folder / MANIFEST_FILE, home, key, terms, report, founders)
         self._folder = folder
-        self._founders = [*founders]
         self._programs = TrainingScriptStore(home)
         self._packed_program: tuple[Digest, bytes] = b"", b""
         self._answers: dict[str, str] = {}
@@ -88,20 +86,9 @@ class PartnerTicketServer(TicketServer):
         tickets = self._tickets.all()
         others = [
             tickets[name].address or placeholder_founder_address(position)
-            for position, name in enumerate(self._founders, 1)
+            for position, name in enumerate(self._cofounders, 1)
         ]
         return replace(self._terms, founders=(self._key.address, *others))
-
-    def agreements(self) -> dict[str, Agreement | None]:
-        """Return each other founder's signature on the current draft of the swarm's manifest, by name, or None for one
-        who has not signed it.
-        """
-        tickets, cid = self._tickets.all(), str(self.current_draft().cid)
-        signed = {name: tickets[name].agreement or ("", "") for name in self._founders}
-        return {
-            name: Agreement(cid, bytes.fromhex(agreement[1])) if agreement[0] == cid else None
-            for name, agreement in signed.items()
-        }
 
     async def own_invitation(self, days: float, max_weight: int) -> Invitation | None:
         """Return the invitation of the founder who runs this server, or None until enough founders have signed it."""
@@ -138,21 +125,14 @@ class PartnerTicketServer(TicketServer):
         if self._terms.founded:
             return await super()._complete_offer(offer, issued, caller, request)
         draft = self.current_draft()
-        cid, signature = request.agreement or ("", "")
-        if cid == str(draft.cid) and issued.name in self._founders and self.agreements()[issued.name] is None:
-            signed_draft = manifest_with_founder_signatures(draft, [Agreement(cid, bytes.fromhex(signature))])
-            if caller in founders_yet_to_sign(signed_draft):
-                raise ValueError("`agreement` is signed by another founder")
-            self._tickets.put(replace(issued, agreement=(cid, signature)), is_update=True)
-            self._report(f"{issued.name} has approved the swarm settings.")
-            self.changed.set()
-        names = {f"0x{item.hex()}": name for item, name in zip(draft.founders[1:], self._founders, strict=True)}
-        pending_names = [name for name, signed in self.agreements().items() if signed is None]
+        self._record_agreement(draft, caller, request)
+        names = dict(zip(draft.founders[1:], self._cofounders, strict=True))
+        agreements = self.read_agreements(draft)
         return replace(
             offer,
             terms=render(strip_derived_manifest_fields(replace(self._shared_terms(), founders=draft.founders))),
-            names=offer.names | names,
-            waits_for=pending_names,
+            names=offer.names | {f"0x{key.hex()}": name for key, name in names.items()},
+            waits_for=[name for key, name in names.items() if key not in agreements],
         )
 
     def _list_files(self) -> dict[str, tuple[int, str]]:
