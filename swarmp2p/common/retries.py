@@ -27,20 +27,36 @@ def add_jitter(seconds: float) -> float:
 
 
 class Backoff:
-    """Delays that double from `initial` to `maximum` seconds, with jitter."""
+    """Delays that grow by `factor` from `initial` to `maximum` seconds, with jitter."""
 
-    def __init__(self, initial: float, maximum: float) -> None:
+    def __init__(self, initial: float, maximum: float, factor: float = 2.0) -> None:
         self._initial = self._delay = initial
         self._maximum = maximum
+        self._factor = factor
 
     def next_delay(self) -> float:
         """Return the seconds to wait after another failure. A process that is short of CPU time starts higher."""
         delay = min(self._maximum, timeouts.scale_for_load(self._delay))
-        self._delay = min(self._maximum, 2 * self._delay)
+        self._delay = min(self._maximum, self._factor * self._delay)
         return add_jitter(delay)
 
     def reset(self) -> None:
         self._delay = self._initial
+
+
+async def keep_trying[ResultT, ErrorT: Exception](
+    step: Callable[[], Awaitable[ResultT]],
+    on: type[ErrorT] | tuple[type[ErrorT], ...],
+    backoff: Backoff,
+    explain: Callable[[ErrorT], None],
+) -> ResultT:
+    """Run `step` until it no longer raises `on`. `explain` gets each such error, and may raise to give up."""
+    while True:
+        try:
+            return await step()
+        except on as error:
+            explain(error)
+        await trio.sleep(backoff.next_delay())
 
 
 async def retry[ResultT](
@@ -52,16 +68,16 @@ async def retry[ResultT](
 ) -> ResultT:
     """Run `step` until it no longer raises `on`, for up to `limit` seconds. Warn whenever the error changes."""
     last_warning, deadline = "", trio.current_time() + limit
-    while True:
-        try:
-            return await step()
-        except on as error:
-            if trio.current_time() >= deadline:
-                raise
-            if str(error) != last_warning:
-                last_warning = str(error)
-                log.warning("%s (retrying)", last_warning)
-        await trio.sleep(backoff.next_delay())
+
+    def warn(error: Exception) -> None:
+        nonlocal last_warning
+        if trio.current_time() >= deadline:
+            raise error
+        if str(error) != last_warning:
+            last_warning = str(error)
+            log.warning("%s (retrying)", last_warning)
+
+    return await keep_trying(step, on, backoff, warn)
 
 
 class RetryPolicy:

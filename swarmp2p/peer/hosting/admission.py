@@ -124,9 +124,6 @@ class MemberTicketServer(TicketServer):
                 raise NotReadyError
         return super()._authenticate(caller, presented_proof)
 
-    def _record_decline(self, issued: IssuedInvitationTicket, request: StepRequest) -> IssuedInvitationTicket:
-        return issued if issued.used else super()._record_decline(issued, request)
-
     async def _complete_offer(
         self, offer: MembershipOffer, issued: IssuedInvitationTicket, caller: Address, request: StepRequest
     ) -> MembershipOffer:

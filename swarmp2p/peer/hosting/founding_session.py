@@ -308,9 +308,6 @@ class RosterFoundingSession(FoundingSession):
             raise NotReadyError
         return super()._authenticate(caller, presented_proof)
 
-    def _record_decline(self, issued: IssuedInvitationTicket, request: StepRequest) -> IssuedInvitationTicket:
-        return issued if issued.used else super()._record_decline(issued, request)
-
     async def _answer_standing(self, caller: Address, request: StandingRequest) -> StandingResponse:
         if self._offered is None or caller not in self._offered.founders:
             raise NotReadyError

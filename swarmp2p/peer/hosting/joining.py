@@ -25,7 +25,7 @@ from swarmp2p.common.files import expand_user, read_text, write_atomically, writ
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
 from swarmp2p.common.member_names import names_file, with_names
-from swarmp2p.common.retries import Backoff
+from swarmp2p.common.retries import Backoff, keep_trying
 from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.invitation import Invitation
@@ -478,23 +478,22 @@ class _Negotiation:
 
 
 async def _retry[ResultT](ticket: InvitationTicket, request: Callable[[], Awaitable[ResultT]]) -> ResultT:
-    backoff = Backoff(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY)
     reported = ""
-    while True:
-        try:
-            return await request()
-        except PeerUnreachable as error:
-            if current_unix_day() > ticket.last_day:  # A founder that answers decides, since this clock may be wrong.
-                raise ConfigError(
-                    "The ticket has expired according to this machine's clock, and the founder does not answer.",
-                    "Ask the founder for a new ticket.",
-                ) from None
-            if error.args[0] != reported:
-                reported = error.args[0]
-                condition = "the relay is running too" if ticket.relays else "its port is open"
-                hint = error.hint or f"Check that the founder is running there, and that {condition}."
-                _log.warning("%s %s Retrying.", reported, hint)
-        await trio.sleep(backoff.next_delay())
+
+    def explain(error: PeerUnreachable) -> None:
+        nonlocal reported
+        if current_unix_day() > ticket.last_day:  # A founder that answers decides, since this clock may be wrong.
+            raise ConfigError(
+                "The ticket has expired according to this machine's clock, and the founder does not answer.",
+                "Ask the founder for a new ticket.",
+            ) from None
+        if error.args[0] != reported:
+            reported = error.args[0]
+            condition = "the relay is running too" if ticket.relays else "its port is open"
+            hint = error.hint or f"Check that the founder is running there, and that {condition}."
+            _log.warning("%s %s Retrying.", reported, hint)
+
+    return await keep_trying(request, PeerUnreachable, Backoff(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY), explain)
 
 
 def _verify_terms(offer: MembershipOffer, manifest: Manifest, ticket: InvitationTicket) -> Terms:

@@ -294,7 +294,7 @@ class TicketServer:
         approves after all.
         """
         declined = request.declined or (issued.declined and not request.yes)
-        if declined != issued.declined:
+        if declined != issued.declined and not issued.used:
             issued = self._tickets.put(replace(issued, declined=declined, agreement=None), is_update=True)
             self._report(
                 f"{issued.name} has "

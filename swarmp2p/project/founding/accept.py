@@ -25,7 +25,7 @@ from swarmp2p.common.file_names import (
 from swarmp2p.common.files import is_os_generated_file, write_file_readable_by_others
 from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key, use_peer_home_dir
 from swarmp2p.common.member_names import names_file, with_names
-from swarmp2p.common.retries import add_jitter
+from swarmp2p.common.retries import Backoff, keep_trying
 from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.admin.founding import join, store_initial_model_and_terms_file
 from swarmp2p.control.chain.contract import SwarmContract
@@ -246,6 +246,10 @@ def decline_invitation_ticket(folder: ProjectDir, ticket: InvitationTicket) -> N
         trio.run(send, home)
 
 
+class _SignaturesMissing(Exception):
+    """This site has signed everything, and waits for others. The arguments are a message and its hints."""
+
+
 class _SwarmJoinSession:
     """One run of `swarmp2p accept`, from downloading the inviter's proposed swarm settings and training script to
     enrolling in the swarm's contract.
@@ -267,7 +271,6 @@ class _SwarmJoinSession:
             runner.folder, home.path, ticket, home.key.address, self._rpc, self._read_piece
         )
         self._state_file = home.path / ACCEPTED_MEMBERSHIP_OFFER_FILE
-        self._poll_interval = INITIAL_POLL_INTERVAL
 
     async def run(self) -> Manifest:
         """Obtain a signed invitation unless a valid one is stored, join the swarm, and return the swarm's agreed
@@ -307,44 +310,34 @@ class _SwarmJoinSession:
         await self._retry_until_reachable(enroll)
         return terms
 
-    async def _show_notice_and_sleep(self, notice: StatusMessageWithHints) -> None:
-        if self._notices.show(notice):
-            record_event(self._home.path, "joining", details=find_known_phrases(*notice))
-            self._reviewer.say(format_status_message_with_hints(notice))
-            self._poll_interval = INITIAL_POLL_INTERVAL
-        await trio.sleep(add_jitter(self._poll_interval))
-        self._poll_interval = min(MAX_POLL_INTERVAL, 1.1 * self._poll_interval)
-
     async def _retry_until_reachable[ResultT](self, step: Callable[[], Awaitable[ResultT]]) -> ResultT:
-        """Run `step`, and retry for as long as the inviter or the chain is unreachable.
+        """Run `step`, and retry for as long as the inviter or the chain is unreachable, or signatures are missing.
 
         The first retries are silent, because the inviter's port closes briefly once the inviter has joined.
         """
-        started_at = trio.current_time()
-        while True:
-            try:
-                return await step()
-            except ChainOverloaded as error:
-                await self._show_notice_and_sleep(
-                    (error.args[0], "The node seems to be overloaded. Leave this command running.")
-                )
-            except (PeerUnreachable, ChainUnreachable) as error:
-                if trio.current_time() < started_at + MAX_POLL_INTERVAL:
-                    await trio.sleep(INITIAL_POLL_INTERVAL)
-                    continue
-                network_hints = (
-                    f"Check that the relay is running, and that your firewall allows outgoing connections to "
-                    f"{self._ticket.endpoints_text}."
-                    if self._ticket.relays
-                    else f"Check that the inviter's firewall allows incoming connections to "
-                    f"{self._ticket.endpoints_text}, and that yours allows outgoing connections.",
-                    "If you are behind a proxy, set the HTTPS_PROXY environment variable.",
-                )
-                inviter_hint = "Check that `swarmp2p open` or `swarmp2p run` is running on the inviter's machine."
-                has_hint = isinstance(error, PeerUnreachable) and error.hint
-                await self._show_notice_and_sleep(
-                    (error.args[0], inviter_hint, *((error.hint,) if has_hint else network_hints))
-                )
+        backoff = Backoff(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL, factor=1.1)
+        silent_until = trio.current_time() + MAX_POLL_INTERVAL
+
+        def explain(error: Exception) -> None:
+            nonlocal silent_until
+            if isinstance(error, _SignaturesMissing):
+                notice: StatusMessageWithHints = error.args
+                silent_until = trio.current_time() + 2 * MAX_POLL_INTERVAL  # That includes the next delay.
+            elif isinstance(error, ChainOverloaded):
+                notice = error.args[0], "The node seems to be overloaded. Leave this command running."
+            elif trio.current_time() < silent_until:
+                backoff.reset()
+                return
+            else:
+                notice = _unreachable_message(error, self._ticket)
+            if self._notices.show(notice):
+                record_event(self._home.path, "joining", details=find_known_phrases(*notice))
+                self._reviewer.say(format_status_message_with_hints(notice))
+                backoff.reset()
+
+        return await keep_trying(
+            step, (PeerUnreachable, ChainUnreachable, ChainOverloaded, _SignaturesMissing), backoff, explain
+        )
 
     async def _read_piece(self, name: str, offset: int) -> bytes:
         return await self._retry_until_reachable(lambda: self._inviter.ask(FILE_DOWNLOAD_ROUTE, file=name, at=offset))
@@ -492,39 +485,33 @@ class _SwarmJoinSession:
         if answer := read_answer(self._folder, proposal.program, proposal.terms):
             request["table_answer"] = answer
 
-        async def step() -> tuple[MembershipOffer, Manifest, Invitation | None]:
+        async def step() -> tuple[Manifest, Invitation]:
             nonlocal proposal
-            proposal, own_invitation = await self._reader.read(await self._inviter.step(**request), proposal), None
-            if not self._is_approved(proposal):
-                self._adopt_settings(proposal)
-                _, path = self._present_review(
-                    proposal, ReviewDocumentHistory(self._folder, self._home.path, MEMBERSHIP_REVIEW_KIND)
-                )
-                raise ReviewDocumentChangedError(
-                    "The swarm settings or the training script have changed since you reviewed them.",
-                    f"Read the updated review in {os.path.relpath(path)}, then run this command again.",
-                )
-            if proposal.terms.founded:
-                own_invitation, request["invitations"] = await self._sign_invitations(proposal)
-            elif not proposal.pending_founders():
-                request["agreement"] = [str(proposal.terms.cid), agree(proposal.terms, self._key).signature.hex()]
-            return proposal.offer, proposal.terms, own_invitation
+            sent = None
+            while sent != request:  # A new signature goes out at once.
+                sent = dict(request)
+                proposal = await self._reader.read(await self._inviter.step(**request), proposal)
+                self._require_still_approved(proposal)
+                if proposal.terms.founded:
+                    own_invitation, request["invitations"] = await self._sign_invitations(proposal)
+                    if own_invitation is not None:
+                        return proposal.terms, own_invitation
+                elif not proposal.pending_founders():
+                    request["agreement"] = [str(proposal.terms.cid), agree(proposal.terms, self._key).signature.hex()]
+            raise _SignaturesMissing(*_missing_signatures_message(proposal))
 
-        while True:
-            previous_request = dict(request)
-            offer, terms, own_invitation = await self._retry_until_reachable(step)
-            if own_invitation is not None:
-                return terms, own_invitation
-            if request == previous_request:
-                invitation_notice = (
-                    _AWAITING_FOUNDER_SIGNATURES_MESSAGE
-                    if self._key.address in terms.founders
-                    else _invitation_needs_signatures_message(self._key.address)
-                )
-                pending_names = [name for name in offer.waits_for if name != offer.you]
-                await self._show_notice_and_sleep(
-                    invitation_notice if terms.founded else _awaiting_founder_approval_message(pending_names)
-                )
+        return await self._retry_until_reachable(step)
+
+    def _require_still_approved(self, proposal: VerifiedMembershipProposal) -> None:
+        if not self._is_approved(proposal):
+            self._adopt_settings(proposal)
+            _, path = self._present_review(
+                proposal, ReviewDocumentHistory(self._folder, self._home.path, MEMBERSHIP_REVIEW_KIND)
+            )
+            raise ReviewDocumentChangedError(
+                "The swarm settings or the training script have changed since you reviewed them.",
+                f"Read the updated review in {os.path.relpath(path)}, then run this command again.",
+            )
 
     async def _sign_invitations(self, proposal: VerifiedMembershipProposal) -> tuple[Invitation | None, list[str]]:
         """Verify the membership invitations that the inviter sent, and sign them if this site is one of the swarm's
@@ -627,24 +614,40 @@ def _require_invitation_has_approved_terms(
 
 _VALIDATOR_NOTE = "Every member, including this site, runs a node of the swarm's blockchain."
 _KEEP_COMMAND_RUNNING_HINT = "Leave this command running. If it is interrupted, run it again to resume."
-_AWAITING_FOUNDER_SIGNATURES_MESSAGE = (
-    "The swarm has been created. Waiting for the other founders to sign the invitations.",
-    _KEEP_COMMAND_RUNNING_HINT,
-)
 
 
-def _awaiting_founder_approval_message(names: list[str]) -> StatusMessageWithHints:
-    awaited = f"{join_with_and(names)} to approve its settings" if names else "its smart contract to be deployed"
-    return f"You have approved the new swarm. Waiting for {awaited}.", _KEEP_COMMAND_RUNNING_HINT
-
-
-def _invitation_needs_signatures_message(address: Address) -> StatusMessageWithHints:
-    hint = (
-        f"Existing members can find the invitation for 0x{address.hex()} with `swarmp2p vote list`, and sign it "
-        f"with `swarmp2p vote sign ID`."
-    )
+def _missing_signatures_message(proposal: VerifiedMembershipProposal) -> StatusMessageWithHints:
+    if not proposal.terms.founded:
+        names = [name for name in proposal.offer.waits_for if name != proposal.offer.you]
+        awaited = f"{join_with_and(names)} to approve its settings" if names else "its smart contract to be deployed"
+        return f"You have approved the new swarm. Waiting for {awaited}.", _KEEP_COMMAND_RUNNING_HINT
+    if proposal.own_address in proposal.terms.founders:
+        return (
+            "The swarm has been created. Waiting for the other founders to sign the invitations.",
+            _KEEP_COMMAND_RUNNING_HINT,
+        )
     return (
         "You have approved the swarm settings. Waiting for existing members to sign your invitation.",
-        hint,
+        f"Existing members can find the invitation for 0x{proposal.own_address.hex()} with `swarmp2p vote list`, and sign it "
+        f"with `swarmp2p vote sign ID`.",
         _KEEP_COMMAND_RUNNING_HINT,
+    )
+
+
+def _unreachable_message(error: Exception, ticket: InvitationTicket) -> StatusMessageWithHints:
+    inviter_hint = "Check that `swarmp2p open` or `swarmp2p run` is running on the inviter's machine."
+    if isinstance(error, PeerUnreachable) and error.hint:
+        return error.args[0], inviter_hint, error.hint
+    where = ticket.endpoints_text
+    network_hint = (
+        f"Check that the relay is running, and that your firewall allows outgoing connections to {where}."
+        if ticket.relays
+        else f"Check that the inviter's firewall allows incoming connections to {where}, and that yours allows outgoing "
+        "connections."
+    )
+    return (
+        error.args[0],
+        inviter_hint,
+        network_hint,
+        "If you are behind a proxy, set the HTTPS_PROXY environment variable.",
     )
