@@ -1,5 +1,6 @@
 """A fresh installation of the wheel, and the message that marks the end of training."""
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -15,8 +16,8 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("wheel")
     python = folder / "environment" / "bin" / "python"
     done(*UV, "build", "--quiet", "--out-dir", folder, CHECKOUT, folder=folder)
-    done(*UV, "venv", "--quiet", python.parents[1], folder=folder)
+    done(*UV, "venv", "--quiet", "--python", sys.executable, python.parents[1], folder=folder)
     (built,) = folder.glob("*.whl")
     install = "pip", "install", "--quiet", "--compile-bytecode", "--constraints", CONSTRAINTS, "--python", python
-    done(*UV, *install, f"{built}[demo]", folder=folder)
+    done(*UV, *install, f"{built}[demo]", folder=CHECKOUT)  # Its pyproject.toml tells uv how to build coincurve.
     return python
