@@ -3,7 +3,7 @@
 import re
 import struct
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import cbor2
 
@@ -379,7 +379,7 @@ def _read_status_part(part: object, round_: int) -> tuple[str, Any]:
         case ["role", role, since, until, weight] if role in _STATED_ROLES:
             until = _ROUND_NUMBER_CODEC.read(until)
             since = _int_field_codec(until, min_value=1).read(since)
-            return "role", RoleNotice(cast(TrainingRole, role), since, until, _COUNTER_CODEC.read(weight))
+            return "role", RoleNotice(role, since, until, _COUNTER_CODEC.read(weight))
         case ["size", base, is_question, *magnitude] if len(magnitude) in (0, 2):
             is_question = _int_field_codec(1, bool).read(is_question)
             norms = (_BYTE_CODEC.read(magnitude[0]), _BYTE_CODEC.read(magnitude[1])) if magnitude else None
