@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 from multiaddr import Multiaddr
 
-from swarmp2p.common.default_outputs import foreign_file_error, is_foreign_file, record_written_file
+from swarmp2p.common.default_outputs import foreign_file_error, install_output, is_foreign_file, record_written_file
 from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.common.files import write_file_readable_by_others
 from swarmp2p.common.home import Home
@@ -253,10 +253,18 @@ def _prepare_swarm_manifest(
     )
     if not settings.first_model_of and is_foreign_file(model, home.path):
         raise foreign_file_error(model, "Move it away. The training script creates the initial model under this name.")
-    require_runnable_script(
-        runner, program, draft, model if reuse_model else None, report, first=None if reuse_model else model
-    )
-    record_written_file(model, home.path)
+    if reuse_model:
+        require_runnable_script(runner, program, draft, model, report)
+        record_written_file(model, home.path)
+    else:
+        staged = model.with_name(
+            f".{model.name}"
+        )  # After a crash, an unrecorded model would seem to be somebody else's.
+        try:
+            require_runnable_script(runner, program, draft, None, report, first=staged)
+            install_output(staged, model, home.path, "replace")
+        finally:
+            staged.unlink(missing_ok=True)
     TrainingScriptStore(home.path).keep(program)
     for stale in home.path.glob(f"{SWARM_PURPOSE_FILE_STEM}*"):
         stale.unlink()
