@@ -43,7 +43,7 @@ def watched(rename: Any) -> Any:
             rename(source, target, **more)
             return
         if BY_CONTENT.search(name):
-            kept = re.sub(rb'"secret".*|"(expires|deadline)".*|0x\w{130}', b"", Path(source).read_bytes())
+            kept = re.sub(rb'"(secret|crc32|expires|deadline)".*|0x\w{130}', b"", Path(source).read_bytes())
             name = f"{re.sub(r'invite-.*', '', name)} {hashlib.sha256(kept).hexdigest()[:8]}"
         name = re.sub("/validator/[0-9a-f]{32}", "/validator/ID", name)  # An interrupted attempt may begin a new chain.
         if BY_EXPERIMENT.search(name) and (state := Path("home/experiment.json")).exists():

@@ -257,9 +257,8 @@ def _prepare_swarm_manifest(
         require_runnable_script(runner, program, draft, model, report)
         record_written_file(model, home.path)
     else:
-        staged = model.with_name(
-            f".{model.name}"
-        )  # After a crash, an unrecorded model would seem to be somebody else's.
+        # After a crash, an unrecorded model would seem to be somebody else's.
+        staged = model.with_name(f".{model.name}")
         try:
             require_runnable_script(runner, program, draft, None, report, first=staged)
             install_output(staged, model, home.path, "replace")

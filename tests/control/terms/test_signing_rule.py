@@ -183,4 +183,4 @@ def test_the_archived_roster_with_cofounders_opens_and_its_signatures_hold():
     roster = file.verify(json.loads((ARCHIVE / ROSTER_FILE).read_text())[HOST.address.hex()]["entries"])
     assert (roster.rule, roster.admissions, roster.revoked) == (RULE, {PRESS: ADMISSION}, frozenset())
     assert roster.proposed(Revocation) == [DECISIONS[2]]
-    assert len(roster.counted) == 2  # The `terms-signature` is of no known kind, so only the host could sign it.
+    assert len(roster.counted) == 2
