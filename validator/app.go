@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -15,7 +14,6 @@ import (
 	"github.com/ethereum/go-ethereum/crypto"
 	"github.com/ethereum/go-ethereum/eth"
 	"github.com/ethereum/go-ethereum/log"
-	"github.com/ethereum/go-ethereum/miner"
 	"github.com/ethereum/go-ethereum/rlp"
 )
 
@@ -27,7 +25,7 @@ type tip struct {
 	replaced chan struct{} // Closed when the next block is committed.
 }
 
-func (t *tip) nextTime() uint64 { return max(uint64(time.Now().Unix()), t.header.Time+1) }
+func (t *tip) nextTime() uint64 { return max(uint64(time.Now().Unix()), t.header.Time) }
 
 // appHash covers only the validators, because CometBFT adds an empty block whenever this hash changes. That block
 // activates new validators. The state root needs no hash here, since it is part of the signed block.
@@ -96,11 +94,7 @@ func (a *app) CheckTx(_ context.Context, req *abci.RequestCheckTx) (*abci.Respon
 // PrepareProposal builds a block with the proposer's time. CometBFT's own block time is that of the previous block's
 // votes, which may be days old.
 func (a *app) PrepareProposal(context.Context, *abci.RequestPrepareProposal) (*abci.ResponsePrepareProposal, error) {
-	parent := a.tip.Load()
-	// Ethereum's timestamps must grow by whole seconds. Without this pause they would run ahead of the clock. It can
-	// exceed a second, to make up for a proposer that has skipped it.
-	time.Sleep(min(time.Until(time.Unix(int64(parent.header.Time+1), 0)), 1500*time.Millisecond))
-	blockTime := parent.nextTime()
+	blockTime := a.tip.Load().nextTime()
 	entries, debts := a.pool.take(blockTime)
 	p, err := a.build(blockTime, entries, debts)
 	if err != nil { // An error would stop this node, whereas the others merely refuse a proposal without a block.
@@ -118,13 +112,6 @@ func (a *app) build(blockTime uint64, entries []*entry, debts []debt) (p *propos
 	}
 	p.Block, err = a.buildBlock(blockTime, txs)
 	return p, err
-}
-
-func (a *app) buildBlock(blockTime uint64, txs []*types.Transaction) (*types.Block, error) {
-	args := &miner.BuildPayloadArgs{Parent: a.tip.Load().header.Hash(), Timestamp: blockTime, BeaconRoot: &common.Hash{}}
-	// Only this builder takes a list of transactions. The default extra data would name this machine's platform.
-	block, _, err := a.eth.Miner().BuildTestingPayload(args, txs, len(txs) == 0, []byte("swarmp2p"))
-	return block, err
 }
 
 // ProcessProposal requires only the first proposal for a height to be recent. After an outage, a validator can be
@@ -160,26 +147,12 @@ func (a *app) rebuild(p *proposal) error {
 	return err
 }
 
-// isSameBlock also compares the bodies, which a block's hash does not cover.
-func isSameBlock(x, y *types.Block) bool {
-	return slices.Equal(must(rlp.EncodeToBytes(x)), must(rlp.EncodeToBytes(y)))
-}
-
 // execute validates and stores a block without making it visible.
 func (a *app) execute(ctx context.Context, p *proposal) error {
-	chain, block := a.eth.BlockChain(), p.Block
 	if err := p.checkRules(a.tip.Load(), a.pool.signer); err != nil {
 		return err
 	}
-	if !chain.HasBlockAndState(block.Hash(), block.NumberU64()) {
-		_, err := chain.InsertBlockWithoutSetHead(ctx, block, false)
-		return err
-	}
-	// Despite its name, that method would make a known block the head.
-	if !isSameBlock(block, chain.GetBlockByHash(block.Hash())) {
-		return errors.New("its body does not match its header")
-	}
-	return nil
+	return a.storeBlock(ctx, p.Block)
 }
 
 // FinalizeBlock checks the block again, because a node that is catching up has not seen it as a proposal.

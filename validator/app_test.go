@@ -1,14 +1,21 @@
 package main
 
 import (
+	"encoding/json"
+	"fmt"
 	"math"
+	"math/big"
 	"testing"
 
 	abci "github.com/cometbft/cometbft/abci/types"
 	"github.com/ethereum/go-ethereum/common"
 	"github.com/ethereum/go-ethereum/core/types"
+	"github.com/ethereum/go-ethereum/crypto"
 	"github.com/ethereum/go-ethereum/miner"
 )
+
+// deployBlockTime creates a contract whose code is the block's time: TIMESTAMP, PUSH0, MSTORE, PUSH1 32, PUSH0, RETURN.
+var deployBlockTime = []byte{0x42, 0x5f, 0x52, 0x60, 32, 0x5f, 0xf3}
 
 // A new engine or compiler must not change what a node derives for an existing chain.
 func TestGenesisNeverChanges(t *testing.T) {
@@ -87,8 +94,63 @@ func TestFullBlocksAreAcceptedAndKeepGasFree(t *testing.T) {
 	expect(t, "next base fee", c.mine(1).BaseFee().Sign(), 0)
 }
 
+func TestBlocksOfOneSecondShareTheirTime(t *testing.T) {
+	c, follower := newTestChain(t), newTestChain(t)
+	first := c.mine(now() - c.tip.Load().header.Time)
+	must(follower.FinalizeBlock(t.Context(), &abci.RequestFinalizeBlock{Txs: encode(&proposal{Block: first})}))
+	must(follower.Commit(t.Context(), nil))
+	expect(t, "before its parent", c.accepts(encode(must(c.build(first.Time()-1, nil, nil)))), false)
+	for nonce := range uint64(3) {
+		must(c.send(south, north, &types.LegacyTx{Nonce: nonce, Gas: minCharge, Data: deployBlockTime}))
+		entries, debts := c.pool.take(first.Time())
+		p := encode(must(c.build(first.Time(), entries, debts)))
+		expect(t, "accepted", c.accepts(p), true)
+		for _, node := range []*testChain{c, follower} {
+			must(node.FinalizeBlock(t.Context(), &abci.RequestFinalizeBlock{Txs: p}))
+			must(node.Commit(t.Context(), nil))
+		}
+		code := follower.stateAt(follower.tip.Load().header).GetCode(crypto.CreateAddress(south.account(), nonce))
+		expect(t, "the time that a contract sees", new(big.Int).SetBytes(code).Uint64(), first.Time())
+	}
+}
+
+func TestManyBlocksDoNotRunAheadOfTheClock(t *testing.T) {
+	c := newTestChain(t)
+	for range 2 * clockTolerance {
+		p := must(c.PrepareProposal(t.Context(), nil)).Txs
+		must(c.FinalizeBlock(t.Context(), &abci.RequestFinalizeBlock{Txs: p}))
+		must(c.Commit(t.Context(), nil))
+		expect(t, "ahead of the clock", c.tip.Load().header.Time > now(), false)
+	}
+}
+
+func TestLongPollSkipsBlocksThatItsFilterDoesNotName(t *testing.T) {
+	c := newTestChain(t)
+	parse := func(text string) (filter *blockFilter) {
+		check(json.Unmarshal([]byte(text), &filter))
+		return filter
+	}
+	logTopicSeven := []byte{0x60, 7, 0x5f, 0x5f, 0xa1} // PUSH1 7, PUSH0, PUSH0, LOG1
+	byTopic := parse(fmt.Sprintf(`{"seconds": 25, "topics": ["%s"], "from": null}`, common.BigToHash(big.NewInt(7))))
+	bySender := parse(fmt.Sprintf(`{"seconds": 25, "from": "%s"}`, east.account()))
+	for _, step := range []struct {
+		filter *blockFilter
+		sender actor
+		code   []byte
+	}{{byTopic, west, logTopicSeven}, {bySender, east, nil}} {
+		above, answer := c.tip.Load().header.Number.Int64(), make(chan int64, 1)
+		must(c.send(south, north, &types.LegacyTx{Nonce: c.pool.nextNonce(south.account()), Gas: minCharge}))
+		expect(t, "another block matches", step.filter.matches(c.app, c.mine(0).NumberU64()), false)
+		expect(t, "after the filter's time", c.waitForBlock(t.Context(), above, 25, &blockFilter{}), above+1)
+		go func() { answer <- c.waitForBlock(t.Context(), above, 25, step.filter) }()
+		must(c.send(step.sender, north, &types.LegacyTx{Gas: minCharge, Data: step.code}))
+		expect(t, "the named block matches", step.filter.matches(c.app, c.mine(0).NumberU64()), true)
+		expect(t, "answer", <-answer, above+2)
+	}
+}
+
 func TestChainContinuesAfterAFastClockIsCorrected(t *testing.T) {
-	expect(t, "earliest time", checkTime(1601, 1600, 1000, true), nil)
-	expect(t, "later time", checkTime(1602, 1600, 1000, true) == nil, false)
+	expect(t, "earliest time", checkTime(1600, 1600, 1000, true), nil)
+	expect(t, "later time", checkTime(1601, 1600, 1000, true) == nil, false)
 	expect(t, "largest time", checkTime(math.MaxUint64, 1600, 1000, false) == nil, false)
 }

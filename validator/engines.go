@@ -53,7 +53,7 @@ func cometConfig(home string, p2pPort int) *config.Config {
 	network.ListenAddress, network.MaxNumInboundPeers = fmt.Sprintf("tcp://127.0.0.1:%d", p2pPort), 1024
 	network.PexReactor, network.AllowDuplicateIP, network.AddrBookStrict = false, true, false
 	timing.CreateEmptyBlocks, timing.TimeoutCommit = false, 0
-	timing.TimeoutPropose = 2 * time.Second // The proposer may pause for 1.5 s.
+	timing.TimeoutPropose = 2 * time.Second
 	timing.TimeoutPrevote, timing.TimeoutPrecommit = 300*time.Millisecond, 300*time.Millisecond
 	timing.PeerGossipSleepDuration = 25 * time.Millisecond
 	// Contracts never see CometBFT's block time. With this check, a node with a slow clock would crash on a decided block.

@@ -22,7 +22,7 @@ import (
 const (
 	version = "0.6.0"
 	// protocol changes with anything on which nodes must agree, and with the interface to the supervisor.
-	protocol = 1
+	protocol = 2
 
 	exitRestart     = 75 // EX_TEMPFAIL
 	shutdownTimeout = 4 * time.Second

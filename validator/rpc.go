@@ -2,7 +2,9 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/ethereum/go-ethereum/common"
@@ -13,7 +15,10 @@ import (
 	"github.com/ethereum/go-ethereum/rpc"
 )
 
-const maxLongPollSeconds = 25 // go-ethereum's server gives up after 30.
+const (
+	maxLongPollSeconds = 25 // go-ethereum's server gives up after 30.
+	maxFilteredBlocks  = 32 // A client that is further behind gets its answer at once.
+)
 
 func (n *node) apis() []rpc.API {
 	logs := filters.NewFilterAPI(filters.NewFilterSystem(n.app.eth.APIBackend, filters.Config{}))
@@ -63,14 +68,60 @@ func (api ethAPI) GetTransactionCount(ctx context.Context, account common.Addres
 
 type swarmAPI struct{ node *node }
 
-// WaitForBlock is the embedded chain's long poll, without its filter.
-func (api swarmAPI) WaitForBlock(ctx context.Context, above int64, seconds float64, _ *map[string]any) hexutil.Uint64 {
-	ctx, cancel := context.WithTimeout(ctx, time.Duration(min(seconds, maxLongPollSeconds)*float64(time.Second)))
+// blockFilter names the blocks that end a long poll during its first Seconds: those with a log whose first topic is in
+// Topics, or with a transaction of an account in From.
+type blockFilter struct {
+	Seconds float64
+	Topics  oneOrMore[common.Hash]
+	From    oneOrMore[common.Address]
+}
+
+type oneOrMore[T any] []T
+
+func (list *oneOrMore[T]) UnmarshalJSON(text []byte) error {
+	if text[0] == '"' {
+		text = slices.Concat([]byte("["), text, []byte("]"))
+	}
+	return json.Unmarshal(text, (*[]T)(list))
+}
+
+func (f *blockFilter) matches(a *app, number uint64) bool {
+	chain := a.eth.BlockChain()
+	block := chain.GetBlockByNumber(number)
+	for index, receipt := range chain.GetReceiptsByHash(block.Hash()) {
+		sender, _ := types.Sender(a.pool.signer, block.Transactions()[index])
+		hasTopic := func(log *types.Log) bool { return len(log.Topics) > 0 && slices.Contains(f.Topics, log.Topics[0]) }
+		if slices.Contains(f.From, sender) || slices.ContainsFunc(receipt.Logs, hasTopic) {
+			return true
+		}
+	}
+	return false
+}
+
+// WaitForBlock is the embedded chain's long poll.
+func (api swarmAPI) WaitForBlock(ctx context.Context, above int64, seconds float64, filter *blockFilter) hexutil.Uint64 {
+	return hexutil.Uint64(api.node.app.waitForBlock(ctx, above, min(seconds, maxLongPollSeconds), filter))
+}
+
+func (a *app) waitForBlock(ctx context.Context, above int64, seconds float64, filter *blockFilter) int64 {
+	ctx, cancel := context.WithTimeout(ctx, time.Duration(seconds*float64(time.Second)))
 	defer cancel()
+	if filter != nil && above >= max(0, a.tip.Load().header.Number.Int64()-maxFilteredBlocks) {
+		filtering, cancel := context.WithTimeout(ctx, time.Duration(min(filter.Seconds, seconds)*float64(time.Second)))
+		defer cancel()
+		for seen := above; a.waitForHeight(filtering, seen) > seen && !filter.matches(a, uint64(seen+1)); {
+			seen++
+		}
+	}
+	return a.waitForHeight(ctx, above)
+}
+
+// waitForHeight returns the latest block's number once it is above a number, or when the context ends.
+func (a *app) waitForHeight(ctx context.Context, above int64) int64 {
 	for {
-		tip := api.node.app.tip.Load()
-		if tip.header.Number.Int64() > above || ctx.Err() != nil {
-			return hexutil.Uint64(tip.header.Number.Uint64())
+		tip := a.tip.Load()
+		if height := tip.header.Number.Int64(); height > above || ctx.Err() != nil {
+			return height
 		}
 		select {
 		case <-tip.replaced:

@@ -41,7 +41,7 @@ func decodeProposal(entries [][]byte) (*proposal, error) {
 func (p *proposal) checkRules(parent *tip, signer types.Signer) error {
 	switch block := p.Block; {
 	case block.ParentHash() != parent.header.Hash() || block.NumberU64() != parent.header.Number.Uint64()+1 ||
-		block.Time() <= parent.header.Time:
+		block.Time() < parent.header.Time:
 		return errors.New("it does not follow the latest block")
 	case block.GasLimit() != gasLimit:
 		return errors.New("it changes the gas limit")
@@ -86,7 +86,7 @@ func verifyTransaction(signer types.Signer, tx *types.Transaction, s sponsorship
 // checkTime compares a block's time with this machine's. The earliest possible time is never too late, so that the
 // chain continues after a single validator's fast clock has been corrected.
 func checkTime(block, parent, now uint64, mustBeRecent bool) error {
-	if block > max(now+clockTolerance, parent+1) || mustBeRecent && block+clockTolerance < now {
+	if block > max(now+clockTolerance, parent) || mustBeRecent && block+clockTolerance < now {
 		return fmt.Errorf("its time differs from this machine's clock by %d s", int64(block-now))
 	}
 	return nil

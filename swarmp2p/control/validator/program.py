@@ -16,7 +16,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 
 PROGRAM = "swarmp2p-validator"
-PROTOCOL = 1
+PROTOCOL = 2
 MIN_VALIDATORS = 4
 """The smallest number of validators that keeps producing blocks when one of them fails."""
 GENESIS_PATTERN = r"^[0-9a-f]{104}$"

@@ -21,7 +21,7 @@ from tests.control.validator.statuses import status_of
 
 NAMES = {f"0x{digit * 40}": name for digit, name in zip("1234", ["north", "south", "east", "west"], strict=True)}
 NORTH, SOUTH, EAST, WEST = NAMES
-GREETING = {"version": "0.2.0", "protocol": 1, "time": 0}
+GREETING = {"version": "0.2.0", "protocol": 2, "time": 0}
 
 
 def peer(offset=0, **changes):
@@ -52,7 +52,7 @@ def node_with(peers, status=None, **changes):
             {},
             "east runs swarmp2p-validator 0.2.1, and this site runs 0.2.0. They work",
         ),
-        ([peer(), peer(), peer(version="0.3.0", protocol=2)], {}, "They cannot work together"),
+        ([peer(), peer(), peer(version="0.3.0", protocol=3)], {}, "They cannot work together"),
         ([peer()] * 3, {"recovering": True}, "restored from a backup"),
         ([peer()] * 3, {"signed_twice": [WEST]}, "west signed conflicting votes"),
         ([peer()] * 3, {"over_quota": [EAST]}, "of east are delayed"),
