@@ -44,3 +44,20 @@ async def test_the_parent_of_a_model_that_this_peer_assembled_needs_no_chain_req
 async def test_other_lookups_follow_the_chain(merge, round_, expected):
     catalog, _ = catalog_after_round_three(merge)
     assert await catalog.ancestors(round_, len(expected)) == expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_recalled"),
+    [({}, True), ({"merged_rounds": 4}, False), ({"ballot": 1}, False)],
+    ids=["the next merge", "after a missed merge of an equal model", "after a vote"],
+)
+async def test_earlier_ancestors_are_recalled_only_along_an_unbroken_line(changes, is_recalled):
+    results = RESULTS | {5: RoundResult(OTHER, 1, 3, 5, 0, NO_DIGEST, 0)}
+    read_result = AsyncMock(side_effect=results.__getitem__)
+    view, merge = collecting(round=4, head=MERGED, head_round=3, merged_rounds=2), ASSEMBLED
+    catalog = ModelCatalog(CONFIG, Mock(), Mock(result=read_result), Mock(), lambda: view, lambda: merge)
+    await catalog.ancestors(3, 1)
+    view = collecting(round=6, head=OTHER, head_round=5, **{"merged_rounds": 3} | changes)
+    merge = RoundMergeState(5, INPUTS, T0, head=MERGED, roots={(0, BOTH): OTHER})
+    assert await catalog.ancestors(5, 2) == [MERGED, PARENT]
+    assert read_result.called != is_recalled

@@ -115,8 +115,6 @@ class SwarmContract(ContractClient):
         self.scanner = LogScanner(rpc, address)
         """The reader of the whole history for `enrolments` and `count_updates`."""
         self._domain: bytes | None = None
-        self._gas_used: dict[str, int] = {}
-        """The gas last used by each contract function that is called in every round."""
         self._grace: int | None = None
         self._poll_requested = False
         """Whether `look` has asked for the state to be read immediately."""
@@ -616,17 +614,17 @@ class SwarmContract(ContractClient):
 
         An external node is asked for a gas estimate each time, which also reveals whether the call would fail. The
         library's own nodes would then execute the call twice while all members wait, and gas costs do not matter there.
-        They therefore get a limit based on the previous call, unless that call failed.
+        They therefore get a limit from the previous call's receipt or estimate, unless that call failed.
         """
-        previous_gas = self._gas_used.get(name) if self.rpc.has_swarm_methods else None
+        data = (await self._abi_function(name)).encode(*arguments)
+        function, limits = (self.address, data[:4]), self._sender.estimated_limits
+        gas = limits.get(function) if self.rpc.has_swarm_methods else None
         try:
-            receipt = await self._send(
-                intent, name, *arguments, gas=None if previous_gas is None else add_gas_margin(previous_gas)
-            )
+            receipt = await self._sender.send(intent, self.address, data, gas=gas, is_watched=True)
         except TransactionFailed:
-            self._gas_used.pop(name, None)
+            limits.pop(function, None)
             raise
-        self._gas_used[name] = receipt.gas_used
+        limits[function] = add_gas_margin(receipt.gas_used)
         return receipt
 
     async def _send_with_content_hash(self, intent: str, name: str, *arguments: Any) -> Receipt:

@@ -215,6 +215,8 @@ STUCK_TRANSACTION_CHECK_INTERVAL = 5.0
 _RESEND_TIMEOUT = 15.0
 _NOOP_TRANSACTION_GAS = 21_000
 _INITIAL_RECEIPT_POLL_DELAY, _MAX_RECEIPT_POLL_DELAY = 0.004, 0.5
+_WATCHED_RECEIPT_DELAY = 1.0
+"""Seconds within which validators usually decide a block, also if the transaction has just missed one."""
 _MAX_STUCK_NONCES_TO_CLEAR = 16
 _MAX_JOURNALED_TXS_BEFORE_PRUNING = 8
 """The number of journaled transactions above which the mined ones are looked up and removed."""
@@ -244,8 +246,12 @@ class TransactionSender:
         self._lock = trio.Lock()
         self._nonces = NonceManager(rpc, self.address)
         self._chain_id: int | None = rpc.chain_id
+        self.estimated_limits: dict[tuple[Address, bytes], int] = {}
+        """The gas limit from the latest estimate of each function, by its contract and its selector."""
 
-    async def send(self, intent: str, to: Address | None, data: bytes, *, gas: int | None = None) -> Receipt:
+    async def send(
+        self, intent: str, to: Address | None, data: bytes, *, gas: int | None = None, is_watched: bool = False
+    ) -> Receipt:
         """Send a transaction and wait until it is mined.
 
         For an account that is operated manually from a wallet (`ByHand`), the call is only recorded and the receipt is
@@ -258,6 +264,8 @@ class TransactionSender:
             data: The calldata or creation code.
             gas: The gas limit. By default the node estimates it, which also reveals at no cost whether the call would
                 revert.
+            is_watched: Whether the caller also follows the contract's state, and stops waiting once that shows the
+                transaction's effect. Validators are then asked for the receipt only if that takes long.
 
         Raises:
             TransactionFailed: If the contract or the node rejects the transaction, or it is not mined in time.
@@ -270,8 +278,10 @@ class TransactionSender:
             self._account.calls.append(Call(to, data))
             return Receipt(hash=b"", block_number=0, gas_used=0)
         sent = await self._submit_in_order(intent, to, data, gas)
+        # The embedded chain, whose gas is not free, has the receipt at once.
+        is_on_validators = self._rpc.has_swarm_methods and sent.transaction.fees.is_free
         try:
-            return await self._wait_for_success(sent)
+            return await self._wait_for_success(sent, _WATCHED_RECEIPT_DELAY if is_watched and is_on_validators else 0)
         except TransactionFailed:
             # If gas is free, Besu lets any transaction replace a pending one. A command's transaction can thus replace
             # a peer's.
@@ -406,9 +416,12 @@ class TransactionSender:
     async def estimate_gas(self, to: Address | None, data: bytes) -> int:
         """Return the gas limit for a call, or raise `TransactionFailed` if it would be rejected."""
         try:
-            return await estimate_gas_limit(self._rpc, build_eth_call_object(self.address, to, data))
+            limit = await estimate_gas_limit(self._rpc, build_eth_call_object(self.address, to, data))
         except JsonRpcResponseError as error:
             raise self.rejection_error(error) from None
+        if to is not None:
+            self.estimated_limits[to, data[:4]] = limit
+        return limit
 
     async def _submit_in_order(
         self, intent: str, to: Address | None, data: bytes, gas: int | None
@@ -511,9 +524,9 @@ class TransactionSender:
 
     # Waiting
 
-    async def _wait_for_success(self, sent: InFlightTransaction) -> Receipt:
+    async def _wait_for_success(self, sent: InFlightTransaction, delay: float = 0.0) -> Receipt:
         with self._nonces.reserve(sent.nonce):
-            receipt = await self._wait_for_receipt(sent)
+            receipt = await self._wait_for_receipt(sent, timeouts.adapt(delay))
         block_number = int(receipt["blockNumber"], 16)
         if int(receipt["status"], 16) != 1:
             await self._remove_from_journal(sent.intent)
@@ -544,7 +557,7 @@ class TransactionSender:
             error="Reverted",
         )
 
-    async def _wait_for_receipt(self, sent: InFlightTransaction) -> dict[str, Any]:
+    async def _wait_for_receipt(self, sent: InFlightTransaction, first_delay: float) -> dict[str, Any]:
         """Wait for a transaction's receipt. A node that temporarily cannot tell does not mean that the transaction
         failed.
         """
@@ -556,9 +569,11 @@ class TransactionSender:
         check_at, replace_at, delay = (
             started_at + check_interval,
             started_at + bump_interval,
-            _INITIAL_RECEIPT_POLL_DELAY,
+            _MAX_RECEIPT_POLL_DELAY if first_delay else _INITIAL_RECEIPT_POLL_DELAY,
         )
         last_error: ChainUnreachable | None = None
+        if first_delay:
+            await trio.sleep(first_delay)
         while True:
             now = trio.current_time()
             try:

@@ -293,6 +293,9 @@ class Dialer:
         relay = state.relay if self.path_to(key) == "relayed" and not is_undecided else None
         return None if isinstance(relay, RelayPass) else relay
 
+    def is_relayed(self, secure: SecureSocket) -> bool:
+        return secure.raw in self._relayed
+
     def can_improve(self, key: Address, secure: SecureSocket) -> bool:
         """Return whether a connection passes through a relay, although a new one might be direct."""
         punches = self._state(key).punches

@@ -191,7 +191,7 @@ def blend_model_files(
     """
     files = [memory_map_model_file(path) for path in (own, merged, *others)]
     schema = files[0].schema
-    with open_atomic_write(out) as file:
+    with open_atomic_write(out, flush=False) as file:  # No restart needs it, so the round does not wait for the disk.
         file.write(schema.head)
         for part in iter_tensor_element_batches(schema):
             dtype, stored = part.tensor.dtype, files[1].read(part)

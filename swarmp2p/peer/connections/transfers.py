@@ -2,7 +2,7 @@
 
 import logging
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
@@ -21,7 +21,7 @@ from swarmp2p.dataplane.content.exchange import (
     TlsConnectionPool,
     TlsServer,
 )
-from swarmp2p.dataplane.content.exchange.tls import ALPN_LIBP2P, SecureSocket, SecureStream
+from swarmp2p.dataplane.content.exchange.tls import ALPN_LIBP2P, ALPN_VALIDATOR, SecureSocket, SecureStream
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.dataplane.dialing.relay_listener import RelayListener
@@ -90,6 +90,8 @@ class TlsConnectionManager:
         )
         self.on_message: MemberMessageHandler | None = None
         """The handler for direct messages from members, or None if none is registered yet."""
+        self.on_validator_tunnel: Callable[[SecureSocket], None] = SecureSocket.close
+        """The handler that takes over a connection to this member's validator. It has yet to check the other key."""
         host.handle(TLS_ENDPOINT_PROTOCOL_ID, self._handle_greeting)
         host.set_tls_handler(self.server.handle_connection)
 
@@ -120,6 +122,8 @@ class TlsConnectionManager:
     def _dispatch_connection(self, tls_socket: SecureSocket, relayed: bool) -> None:
         if tls_socket.protocol == ALPN_LIBP2P:
             self.host.accept_connection(SecureStream(tls_socket), dialled_here=not relayed)
+        elif tls_socket.protocol == ALPN_VALIDATOR:
+            self.on_validator_tunnel(tls_socket)
         else:
             self.relay.handle_connection(tls_socket)
 

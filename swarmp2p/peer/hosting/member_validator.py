@@ -30,9 +30,10 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ConfigError, MessageRefused, NotAMember, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
-from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP
+from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, ALPN_VALIDATOR, SecureSocket, SecureStream
 from swarmp2p.dataplane.dialing.dialer import NoRouteError
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
+from swarmp2p.dataplane.network.peer_ids import account_from_certificate
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_request_and_read_response, send_with_eof
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS, LOOPBACK, copy_both_ways
 from swarmp2p.peer.chain.chain_watcher import update_network_allowlist
@@ -47,7 +48,8 @@ _log = logging.getLogger(__name__)
 GREETING_PROTOCOL_ID = f"{PREFIX}/validator-greeting"
 """The libp2p protocol whose request is a validator's public key as text, and whose response is a JSON greeting."""
 TUNNEL_PROTOCOL_ID = f"{PREFIX}/validator-tunnel"
-"""The libp2p protocol that carries one connection between two validators."""
+"""The libp2p protocol that carries one connection between two validators that have no direct path."""
+_DIRECT_TUNNEL_TIMEOUT = 5.0
 _MAX_GREETING_BYTES = 1 << 14
 _CONFIRMATION_TIME = 8.0
 """Seconds for which a former holder stays connected, to learn that it is no longer needed."""
@@ -58,6 +60,7 @@ class MemberRoutes(TunnelRoutes):
 
     def __init__(self, tls: TlsConnectionManager, seats: Seats, nursery: trio.Nursery) -> None:
         super().__init__(f"0x{tls.host.address.hex()}", nursery)
+        self._tls = tls
         self._host = tls.host
         self._dialer = tls.dialer
         self._seats = seats
@@ -85,8 +88,24 @@ class MemberRoutes(TunnelRoutes):
         return greeting
 
     async def _connect(self, site: Account, local: trio.SocketStream) -> None:
-        async with aclosing(await self._host.open_stream(parse_address(site), TUNNEL_PROTOCOL_ID)) as stream:
-            await copy_both_ways(stream, local)
+        holder = parse_address(site)
+        tunnel = await self._open_direct_tunnel(holder) or await self._host.open_stream(holder, TUNNEL_PROTOCOL_ID)
+        async with aclosing(tunnel):
+            await copy_both_ways(tunnel, local)
+
+    async def _open_direct_tunnel(self, holder: Address) -> SecureStream | None:
+        """Open a TLS connection, on which a vote takes a quarter of the CPU time that it does on a libp2p stream.
+
+        A relayed path stays with the session, which is replaced as soon as hole punching succeeds.
+        """
+        if holder not in self._host.connected() or self._tls.path_to(holder) != "direct":
+            return None
+        with trio.move_on_after(timeouts.adapt(_DIRECT_TUNNEL_TIMEOUT)), suppress(NoRouteError):
+            secure = await self._dialer.connect(holder, ALPN_VALIDATOR)
+            if not self._dialer.is_relayed(secure):
+                return SecureStream(secure)
+            secure.close()
+        return None
 
     async def _can_dial(self, site: Account) -> bool:
         holder = parse_address(site)
@@ -102,13 +121,28 @@ class MemberRoutes(TunnelRoutes):
     async def serve(self, node: ValidatorNode) -> None:
         self._host.handle(GREETING_PROTOCOL_ID, partial(self._answer, node))
         self._host.handle(TUNNEL_PROTOCOL_ID, partial(self._accept, node))
+        try:
+            async with trio.open_nursery() as nursery:
+                self._tls.on_validator_tunnel = partial(nursery.start_soon, self._accept_direct, node)
+                await trio.sleep_forever()
+        finally:
+            self._tls.on_validator_tunnel = SecureSocket.close
+
+    async def _accept_direct(self, node: ValidatorNode, secure: SecureSocket) -> None:
+        async with SecureStream(secure) as stream:
+            member = account_from_certificate(secure.certificate or b"")
+            if member is not None and f"0x{member.hex()}" in self.sites():
+                self._host.connection_rate.refund(secure.source)
+                self._dialer.adopt(member, secure.raw)
+                with suppress(*CONNECTION_ERRORS):
+                    await self._accept(node, stream, member)
 
     async def _answer(self, node: ValidatorNode, stream: Stream, member: Address) -> None:
         if f"0x{member.hex()}" in self.sites():
             key = (await receive_until_eof(stream, _MAX_GREETING_BYTES)).decode()
             await send_with_eof(stream, json.dumps(await self._answer_greeting(node, key)).encode())
 
-    async def _accept(self, node: ValidatorNode, stream: Stream, member: Address) -> None:
+    async def _accept(self, node: ValidatorNode, stream: Stream | SecureStream, member: Address) -> None:
         if f"0x{member.hex()}" in self.sites():
             async with await trio.open_tcp_stream(LOOPBACK, node.p2p_port) as local:
                 await copy_both_ways(stream, local)

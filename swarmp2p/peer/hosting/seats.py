@@ -37,6 +37,8 @@ _log = logging.getLogger(__name__)
 
 MAX_SEATS = 64
 """The limit of validator/Validators.sol, including the founder's seat."""
+MIN_ROUND_READ_INTERVAL = 10.0
+"""Seconds after a read of the holders' addresses during which a new round alone causes no other."""
 
 
 def _read_listed_holders(text: str) -> frozenset[Address]:
@@ -116,17 +118,24 @@ class Seats:
     async def keep_current(self, ctx: Context, on_refreshed: Callable[[], object]) -> None:
         """Follow the seats and their addresses until cancelled."""
         refreshed = None
+        next_round_read_at = 0.0
         while True:
             changed = ctx.next_change_event()
             # A holder that has moved connects first, and records its address before its next update.
             connected = ctx.host.connected() & self.occupied.keys()
             state = self._members_with_seat(ctx.view), self.awaited(ctx.view), connected, ctx.view.round
+            is_only_new_round = refreshed is not None and state != refreshed and state[:-1] == refreshed[:-1]
+            if is_only_new_round and trio.current_time() < next_round_read_at:
+                with trio.move_on_at(next_round_read_at):
+                    await changed.wait()
+                continue
             if state != refreshed:
                 try:
                     await self.refresh(ctx.contract, ctx.view)
                     update_network_allowlist(ctx)
                     on_refreshed()
                     refreshed = state
+                    next_round_read_at = trio.current_time() + MIN_ROUND_READ_INTERVAL
                 except (SwarmError, OSError) as error:
                     _log.info("Could not update the addresses of the validators: %s", error)
                     await trio.sleep(CHECK_INTERVAL)

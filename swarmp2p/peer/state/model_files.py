@@ -33,6 +33,8 @@ from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.state.stored_models import StoredModels
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
+MAX_RECALLED_ANCESTORS = 8
+
 
 class ModelCatalog:
     """A lookup service for a swarm's models. It reads their tensor layout (schema) from the latest merged model, and
@@ -52,6 +54,8 @@ class ModelCatalog:
         self._view, self._merge_state = view, merge_state
         self._schema: ModelFileSchema | None = None
         self._results: dict[tuple[Digest, int, int], RoundResult] = {}
+        self._assembled: tuple[View, list[Digest]] | None = None
+        """The view with the latest head that this peer has assembled, and that head's predecessors, newest first."""
         self.delta_codec: ModelDeltaCodec | None = None
         """The codec that encodes merged models as quantized deltas from the head, if any. It is set with the schema."""
 
@@ -111,15 +115,28 @@ class ModelCatalog:
 
         Round 0 stands for the initial model, which counts as its own predecessor unless `before_genesis` has others.
         """
-        view, merge = self._view(), self._merge_state()
-        if count == 1 and merge and merge.round == round_ == view.head_round and view.head in merge.roots.values():
-            return [merge.head]  # This peer assembled the model, so it needs no requests to the chain.
+        if round_ == self._view().head_round and len(known := self._recall_ancestors()) >= count:
+            return known[:count]
         models: list[Digest] = []
         while round_ and len(models) < count:
             round_ = (await self._round_result(round_)).parent_round
             models.append((await self._round_result(round_)).merged if round_ else self._config.genesis)
         oldest = before_genesis[-1] if before_genesis else self._config.genesis
         return [*models, *before_genesis, *[oldest] * count][:count]
+
+    def _recall_ancestors(self) -> list[Digest]:
+        """Return the head's predecessors as far as this peer has assembled each successor, which spares it requests."""
+        view, merge = self._view(), self._merge_state()
+        earlier, models = self._assembled or (None, [])
+        if earlier and (earlier.head, earlier.head_round, earlier.ballot) == (view.head, view.head_round, view.ballot):
+            return models
+        if not (merge and merge.round == view.head_round and view.head in merge.roots.values()):
+            return []
+        expected = merge.head, view.merged_rounds - 1, view.ballot
+        is_child = earlier and (earlier.head, earlier.merged_rounds, earlier.ballot) == expected
+        models = [merge.head, *models[: MAX_RECALLED_ANCESTORS - 1]] if is_child else [merge.head]
+        self._assembled = view, models
+        return models
 
     async def _round_result(self, round_: int) -> RoundResult:
         """Return the contract's record of a finished round. It is cached per latest merged model, because a reorg that

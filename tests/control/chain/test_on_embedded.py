@@ -113,6 +113,27 @@ async def test_state_read_is_batched_with_the_long_poll(tmp_path: Path) -> None:
         assert ["eth_call"] not in transport.asked
 
 
+async def test_gas_estimate_is_kept_if_the_receipt_is_not_awaited(tmp_path: Path, monkeypatch) -> None:
+    async with recorded_swarm(tmp_path) as (s, transport):
+        first, second = (s.contract(member) for member in range(2))
+        await s.rpc.wait_for_block(0, 1)
+        before = await first.state()
+
+        async def see_the_effect_first(*_: object) -> None:
+            await first.wait_for_change(before, 30)
+            scope.cancel()
+            await trio.sleep_forever()
+
+        with monkeypatch.context() as patched, trio.CancelScope() as scope:
+            patched.setattr(first.sender, "_wait_for_success", see_the_effect_first)
+            await first.submit_update(1, MODEL, 1, 0, ValidationReportFlag(0))
+        await second.submit_update(1, MODEL, 1, 0, ValidationReportFlag(0))
+        await second.finalize(1, 0, NO_DIGEST, [], s.attest(await second.state(), NO_DIGEST, [], [0, 1]))
+        transport.asked.clear()
+        await first.submit_update(2, MODEL, 1, 0, ValidationReportFlag(0))
+        assert ["eth_estimateGas"] not in transport.asked
+
+
 async def test_gas_estimate_is_cached_until_a_failure(tmp_path: Path) -> None:
     async with recorded_swarm(tmp_path) as (s, transport):
         contracts = [s.contract(member) for member in range(2)]

@@ -497,9 +497,9 @@ def _min_rtt(sock: socket.socket) -> float:
 
 ALPN_CONTENT = b""
 """The content exchange negotiates no protocol, and requires pinned certificates."""
-ALPN_LIBP2P, ALPN_HTTP = b"libp2p", b"http/1.1"
-UNPINNED_CERT_ALPN_PROTOCOLS = (ALPN_LIBP2P, ALPN_HTTP)
-"""The ALPN protocols that a member accepts besides the content exchange: libp2p, and HTTP requests to a relay."""
+ALPN_LIBP2P, ALPN_HTTP, ALPN_VALIDATOR = b"libp2p", b"http/1.1", b"swarmp2p-validator/1"
+UNPINNED_CERT_ALPN_PROTOCOLS = (ALPN_LIBP2P, ALPN_HTTP, ALPN_VALIDATOR)
+"""The ALPN protocols besides the content exchange: libp2p, HTTP requests to a relay, and a tunnel between validators."""
 
 
 @dataclass(frozen=True, slots=True)
