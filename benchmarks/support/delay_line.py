@@ -19,23 +19,27 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
 from random import Random
 
-TUNSETIFF = 0x400454CA
-TAP_FLAGS = 0x0002 | 0x1000
-"""IFF_TAP | IFF_NO_PI from linux/if_tun.h, which select Ethernet frames without a prefix."""
-MAX_FRAME_BYTES = 2048
+TUNSETIFF, TUNSETOFFLOAD = 0x400454CA, 0x400454D0
+TAP_FLAGS = 0x0002 | 0x1000 | 0x4000
+"""IFF_TAP | IFF_NO_PI | IFF_VNET_HDR from linux/if_tun.h, which select Ethernet frames with a prefix about offloads."""
+OFFLOAD_FLAGS = 0x01 | 0x02
+"""TUN_F_CSUM | TUN_F_TSO4."""
+PREFIX_BYTES = 10
+MAX_FRAME_BYTES = 66_000
 MAX_FRAMES_PER_READ = 64
 """The number of frames read from one device before the other devices are served."""
-ETHERTYPE = slice(12, 14)
+ETHERTYPE = slice(PREFIX_BYTES + 12, PREFIX_BYTES + 14)
 IPV4 = b"\x08\x00"
-IP_ADDRESSES = slice(26, 34)
+IP_ADDRESSES = slice(PREFIX_BYTES + 26, PREFIX_BYTES + 34)
 """The position of the source and destination addresses in an IPv4 frame."""
 
 
-def open_tap(name: str) -> int:
+def open_tap(name: str, *, offloads: bool = False) -> int:
     """Create a TAP device, which exists for as long as the returned descriptor is open."""
     try:
         device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
         fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name.encode(), TAP_FLAGS))
+        fcntl.ioctl(device, TUNSETOFFLOAD, OFFLOAD_FLAGS if offloads else 0)
     except OSError as error:
         raise SystemExit(f"error: links with a delay need /dev/net/tun: {error.strerror}. Run it as root.") from None
     return device

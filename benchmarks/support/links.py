@@ -72,13 +72,16 @@ class Links:
         hosts: The number of hosts.
         mbit: The rate of each link in each direction, in Mbit/s.
         distance: The delay and packet loss to add, if any.
+        offloads: Whether delayed cables pass TCP segments of up to 64 KiB whole, as network cards do. Counters then omit
+            most packet headers, and a loss drops a whole segment.
     """
 
-    def __init__(self, hosts: int, mbit: float, distance: Distance | None = None) -> None:
+    def __init__(self, hosts: int, mbit: float, distance: Distance | None = None, *, offloads: bool = False) -> None:
         if hosts > MAX_HOSTS:
             raise ValueError(f"At most {MAX_HOSTS} hosts are supported.")
         self._holders: list[subprocess.Popen[bytes]] = []
         self._line: DelayLine | None = None
+        self._offloads = offloads
         self.delayed = self.lost = 0
         """The numbers of packets that `distance` delayed and dropped. They are set by `close`."""
         run("ip", "link", "set", "lo", "up")
@@ -114,8 +117,8 @@ class Links:
 
     def _add_delayed_cable(self, index: int, holder: str, hosts: int, distance: Distance) -> list[Direction]:
         """Create a host's cable. A packet between two hosts crosses two cables, and only the second delays it."""
-        here = open_tap(f"veth{index}")
-        there = open_tap("eth0")
+        here = open_tap(f"veth{index}", offloads=self._offloads)
+        there = open_tap("eth0", offloads=self._offloads)
         own = self.address(index)
         run("ip", "link", "set", "eth0", "netns", holder)
         hosts_far = [self.address(other) for other in range(hosts) if distance.separates(index, other)]

@@ -17,7 +17,7 @@ from benchmarks.support.processes import WAIT_TIMEOUT
 
 
 def measure_flower(hosts: Hosts, trial: Trial) -> Measurement:
-    """Run the server on the hub's host, beside a client if the hub trains. With any codec, Flower sends float16."""
+    """Run the server on the hub's host, beside a client if the hub trains. Flower sends float32."""
     scenario = Scenario(
         members=trial.trainers,
         mib=trial.mib,
@@ -28,12 +28,11 @@ def measure_flower(hosts: Hosts, trial: Trial) -> Measurement:
         round_trip=2 * trial.delay,
         timeout=WAIT_TIMEOUT,
     )
-    codec = "float32" if trial.codec is None else "float16"
     with tempfile.TemporaryDirectory(prefix="swarmp2p-bench-") as folder:
         workload = Workload(folder, trial.trainers, trial.mib, trial.rounds)
         workload.prepare()
         workload.pause(0)
-        with closing(Flower(hosts, scenario, workload, codec, durable=False)) as flower:
+        with closing(Flower(hosts, scenario, workload, "float32", durable=False)) as flower:
             flower.start()
             wait_for_round(flower, 0)
             # The links are idle only before the first round and after the last, so the traffic covers all rounds.
@@ -46,23 +45,22 @@ def measure_flower(hosts: Hosts, trial: Trial) -> Measurement:
     return Measurement((ends[-1] - ends[WARM_UP_ROUNDS - 1]) / (trial.rounds - WARM_UP_ROUNDS), bytes_sent)
 
 
-def measure_hivemind(hosts: Hosts, trial: Trial) -> Measurement:
-    """Time all-reduces with their matchmaking, but without a training step between them.
+def measure_hivemind(hosts: Hosts, trial: Trial, codec: str = "plain") -> Measurement:
+    """Time all-reduces with their matchmaking, but without a training step between them. The first is not timed.
 
     hivemind takes one bandwidth for each peer, which is the lower of its link's two rates. Peers behind a router accept
     no connections, so they run in hivemind's client mode, in which the reachable peers average for them.
     """
-    setting = Setting(peers=trial.members, mib=trial.mib, wire=trial.codec or "plain", round_trip=2 * trial.delay)
+    setting = Setting(peers=trial.members, mib=trial.mib, wire=codec, round_trip=2 * trial.delay)
     options_by_peer = [
         {"bandwidth": min(link.up, link.down), "client_mode": index in hosts.private_addresses}
         for index, link in enumerate(hosts.member_links)
     ]
     with closing(Hivemind(setting, early=False, links=hosts)) as peers:
         peers.start_all(options_by_peer)
-        for number in range(1, WARM_UP_ROUNDS + 1):
-            peers.round(number)
+        peers.round(1)
         before = hosts.bytes_sent()
-        rounds = [peers.round(number) for number in range(WARM_UP_ROUNDS + 1, trial.rounds + 1)]
+        rounds = [peers.round(number) for number in range(2, trial.rounds - WARM_UP_ROUNDS + 2)]
         bytes_sent = _sent_per_round(hosts, before, len(rounds))
     seconds = [each.seconds for each in rounds if each.fault is None]
     faults = [each.fault for each in rounds if each.fault is not None]
@@ -71,7 +69,8 @@ def measure_hivemind(hosts: Hosts, trial: Trial) -> Measurement:
     irregularity = (
         f"{len(faults)} of {len(rounds)} all-reduces failed and are not timed: {faults[0]}" if faults else None
     )
-    return Measurement(statistics.mean(seconds), bytes_sent, irregularity=irregularity)
+    cpu_seconds = [statistics.mean(each.cpu for each in rounds) / trial.members] * trial.members
+    return Measurement(statistics.mean(seconds), bytes_sent, cpu_seconds=cpu_seconds, irregularity=irregularity)
 
 
 def _sent_per_round(hosts: Hosts, before: list[int], rounds: int) -> list[float]:

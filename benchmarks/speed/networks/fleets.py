@@ -5,6 +5,8 @@
 speed   Compares round times with those of an ideal server, and of Flower up to twelve hosts.
 costs   Shows how the costs of a round grow with the swarm. Its model is tiny, so that they are those of coordination.
 finish  Checks only that every member is in every merge. Twelve hosts also run on one core.
+
+The members have a learner of their own, which sends float32 and needs little memory.
 """
 
 import argparse
@@ -34,16 +36,19 @@ class Case:
         )
 
 
-SHORT = Trial(mib=2, rounds=WARM_UP_ROUNDS + 1)
+FLOAT32 = Trial(own_learner=True)
+SHORT = replace(FLOAT32, mib=2, rounds=WARM_UP_ROUNDS + 1)
 SUITES = {
     "speed": [
-        Case("cloud-founder", Trial(hub="idle-founder"), 1.3),
-        Case("cloud-and-homes", Trial(hub="relay"), 2.1),
-        Case("open", Trial(members=12), 0.25),
-        Case("cloud-founder", Trial(members=12), 1.3),
-        Case("cloud-founder", Trial(members=20), 1.6),
+        Case("cloud-founder", replace(FLOAT32, hub="idle-founder"), 1.3),
+        Case("cloud-and-homes", replace(FLOAT32, hub="relay"), 2.1),
+        Case("open", replace(FLOAT32, members=12), 0.25),
+        Case("cloud-founder", replace(FLOAT32, members=12), 1.3),
+        Case("cloud-founder", replace(FLOAT32, members=20), 1.6),
     ],
-    "costs": [Case("cloud-founder", Trial(members=hosts, mib=0.01, hub="idle-founder")) for hosts in (8, 16, 32)],
+    "costs": [
+        Case("cloud-founder", replace(FLOAT32, members=hosts, mib=0.01, hub="idle-founder")) for hosts in (8, 16, 32)
+    ],
     "finish": [
         Case("cloud-founder", replace(SHORT, members=12), is_pinned=True),
         *(

@@ -1,6 +1,7 @@
 """The benchmark's networks, and the emulated hosts on them. The hub's host always has an open port."""
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from benchmarks.support.links import Distance, Links, run
@@ -8,6 +9,8 @@ from benchmarks.support.links import Distance, Links, run
 MIN_BURST_KB = 32
 QUEUE_LATENCY = "100ms"
 """The time that a packet may wait for a full link before it is dropped."""
+MIN_MBIT_FOR_OFFLOAD = 200
+"""The rate from which links pass whole TCP segments, because delaying single packets would take up a core."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +40,18 @@ class Network:
 
     def links(self, members: int) -> list[Link]:
         return [self.founder_link or self.link, *[self.link] * (members - 2), self.last_link or self.link]
+
+    def faster(self, factor: float) -> "Network":
+        def scale(link: Link) -> Link:
+            return Link(link.up * factor, link.down * factor)
+
+        founder, last = (link and scale(link) for link in (self.founder_link, self.last_link))
+        return replace(self, link=scale(self.link), founder_link=founder, last_link=last)
+
+    def link_seconds(self, sent: Sequence[float], received: Sequence[float]) -> float:
+        """Return the time that the busiest link needs if each host, starting with the hub's, transfers so many bytes."""
+        hosts = zip(self.links(len(sent)), sent, received, strict=True)
+        return max(max(up / link.up, down / link.down) for link, up, down in hosts) * 8 / 1e6
 
     def ideal_seconds(self, members: int, model_bytes: float) -> float:
         """Return the round time of a server on the founder's host that has no overhead.
@@ -68,11 +83,12 @@ class Hosts(Links):
     """One host for each member of a swarm on `network`. Their links keep the network's rates, so do not call `rate`."""
 
     def __init__(self, network: Network, members: int, distance: Distance | None, hub_index: int = 0) -> None:
+        self.network = network
         self.member_links = network.links(members)
         self.member_links.insert(hub_index, self.member_links.pop(0))
         self.private_addresses: dict[int, str] = {}
         """The addresses of the hosts that are behind a router, by index."""
-        super().__init__(members, network.link.up, distance)
+        super().__init__(members, network.link.up, distance, offloads=network.link.down >= MIN_MBIT_FOR_OFFLOAD)
         try:
             for index, link in enumerate(self.member_links):
                 run(*_limit_command(f"veth{index}", link.down))
@@ -91,12 +107,12 @@ class Hosts(Links):
         return [self.read_counters(index)["sent"] for index in range(len(self.member_links))]
 
     def read_counters(self, index: int) -> dict[str, int]:
-        """Return the bytes and packets that a host has sent, and its established TCP connections to other hosts."""
+        """Return a host's traffic in bytes, the packets that it has sent, and its TCP connections to other hosts."""
         folder = Path(f"/proc/{self._holders[index].pid}/net")
-        sent, packets = map(int, (folder / "dev").read_text().partition("eth0:")[2].split()[8:10])
+        counters = [*map(int, (folder / "dev").read_text().partition("eth0:")[2].split()[:10])]
         rows = [line.split() for table in folder.glob("tcp*") for line in table.read_text().splitlines()]
         sockets = sum(row[3] == "01" and row[1].split(":")[0] != row[2].split(":")[0] for row in rows)
-        return {"sent": sent, "packets": packets, "sockets": sockets}
+        return {"received": counters[0], "sent": counters[8], "packets": counters[9], "sockets": sockets}
 
     def _put_behind_router(self, index: int, router: Router) -> None:
         """Turn the namespace at the end of a link into a router, and give its index to a new host behind it."""

@@ -19,9 +19,13 @@ from safetensors.numpy import save_file
 
 from swarmp2p import BlockingSwarmPeer
 
+LAYER_HEIGHT, LAYER_WIDTH = 2048, 1024
+"""The shape of a full layer, which is as large as one of hivemind's tensors."""
+BATCH_ROWS = 32
+
 
 class RandomWalk:
-    """A learner whose updates cannot be compressed. It holds exactly one copy of the model."""
+    """A user's own learner, whose updates cannot be compressed. It holds exactly one copy of the model."""
 
     weight = 1
 
@@ -43,12 +47,47 @@ class RandomWalk:
         np.copyto(self._values, weights["values"])
 
 
+def make_torch_learner(seed: int, mib: float) -> Any:
+    """Return a `TorchLearner` with default settings, whose gradients are noise from a table and so cost no time."""
+    import torch
+
+    from swarmp2p import TorchLearner
+
+    torch.set_num_threads(1)
+    torch.manual_seed(seed)
+    rows = max(1, int(mib * 2**18) // LAYER_WIDTH)
+    heights = [min(LAYER_HEIGHT, rows - first) for first in range(0, rows, LAYER_HEIGHT)]
+    model = torch.nn.ParameterList(torch.randn(height, LAYER_WIDTH) for height in heights)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1 / 25)
+    noise = torch.randn(2 * heights[0] * LAYER_WIDTH)
+
+    def step(_: torch.Tensor) -> None:
+        for layer in model:
+            first = int(torch.randint(len(noise) // 2, ()))
+            layer.grad = noise[first : first + layer.numel()].view_as(layer)
+        optimizer.step()
+
+    return TorchLearner(model, [torch.zeros(BATCH_ROWS)], step, weight=1000)
+
+
+def hash_model(learner: Any) -> str:
+    weights = learner.get_weights() if isinstance(learner, RandomWalk) else learner.model.state_dict()
+    digest = hashlib.sha256()
+    for name in sorted(weights):
+        digest.update(np.asarray(weights[name]).data)
+    return digest.hexdigest()[:16]
+
+
 def report(event: str, **fields: Any) -> None:
     print(json.dumps({"event": event, **fields}), flush=True)
 
 
 def read_number(path: str, label: str, column: int) -> int:
     return int(Path(path).read_text().partition(label)[2].split()[column])
+
+
+def read_anonymous_memory() -> int:
+    return read_number("/proc/self/status", "RssAnon:", column=0) * 1024
 
 
 class PeakMemory(threading.Thread):
@@ -58,7 +97,7 @@ class PeakMemory(threading.Thread):
 
     def run(self) -> None:
         while True:
-            self.bytes = max(self.bytes, read_number("/proc/self/status", "RssAnon:", column=0) * 1024)
+            self.bytes = max(self.bytes, read_anonymous_memory())
             time.sleep(0.05)
 
 
@@ -88,7 +127,9 @@ class MessageCounter:
 
 def main() -> None:
     options = json.loads(sys.argv[1])
-    learner = RandomWalk(options["seed"], options["mib"])
+    memory_before = read_anonymous_memory()
+    learner = (make_torch_learner if options.get("is_ready_made") else RandomWalk)(options["seed"], options["mib"])
+    learner_memory = read_anonymous_memory() - memory_before
     memory = PeakMemory(daemon=True)
     memory.start()
     is_founder = "create" in options
@@ -98,12 +139,12 @@ def main() -> None:
     if not trains:
         options["create"]["initial_model"] = f"{options['home']}.safetensors"
         save_file(learner.get_weights(), options["create"]["initial_model"])
+    steps: list[tuple[str, float]] = []
+    common = {"home": options["home"], "on_step": lambda name, *_: steps.append((name, time.monotonic()))}
     if is_founder:
-        opening = BlockingSwarmPeer.create(
-            home=options["home"], learner=learner if trains else None, **options["create"]
-        )
+        opening = BlockingSwarmPeer.create(learner=learner if trains else None, **common, **options["create"])
     else:
-        opening = BlockingSwarmPeer.join(options["ticket"], home=options["home"], learner=learner)
+        opening = BlockingSwarmPeer.join(options["ticket"], learner=learner, **common)
     with opening as peer:
         if is_founder:
             tickets = []
@@ -119,11 +160,11 @@ def main() -> None:
                 included=round_.included,
                 at=time.monotonic(),
                 sent=sent,
+                received=read_number("/proc/net/dev", "eth0:", column=0),
                 messages=messages.count,
             )
-    peak_memory = memory.bytes - learner.get_weights()["values"].nbytes
-    model = hashlib.sha256(learner.get_weights()["values"]).hexdigest()[:16] if trains else None
-    report("end", model=model, peak_memory=peak_memory)
+    peak_memory = memory.bytes - learner_memory
+    report("end", model=hash_model(learner) if trains else None, peak_memory=peak_memory, steps=steps)
     sys.stdin.read()  # The benchmark treats an exit as a failure.
 
 

@@ -1,17 +1,20 @@
 """Run a swarm from `create` and `join`, with one process for each member."""
 
 import json
+import math
 import statistics
 import subprocess
 import sys
 import tempfile
+from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import ExitStack, closing
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from benchmarks.speed.networks.hosts import Hosts
+from benchmarks.speed.networks.hosts import Hosts, Network
 from benchmarks.speed.networks.trial import WARM_UP_ROUNDS, Costs, Measurement, Trial
 from benchmarks.support.processes import Processes, cpu_seconds
 
@@ -30,6 +33,7 @@ def measure_swarm(hosts: Hosts, trial: Trial) -> Measurement:
 
         def start(index: int, **role: Any) -> None:
             options = {"seed": index, "mib": trial.mib, "home": f"{folder}/{index}", **role}
+            options["is_ready_made"] = not trial.own_learner
             members.start(f"member-{index}", [*hosts.within(index), *python, str(PROGRAM), json.dumps(options)])
 
         arguments = _create_arguments(trial)
@@ -52,16 +56,24 @@ def measure_swarm(hosts: Hosts, trial: Trial) -> Measurement:
             start(index, ticket=ticket)
         pids = [*relay_pids, *members.pids]
         samples = []
+        # Members begin to exit during the last round, so it counts only if it is the only timed one.
+        sampled_rounds = WARM_UP_ROUNDS, max(trial.rounds - 1, WARM_UP_ROUNDS + 1)
         for count in range(1, trial.rounds + 2):
             members.wait(f"swarmp2p's round {min(count, trial.rounds)}", partial(_have_reported, members, count))
-            samples.append([{**hosts.read_counters(i), "cpu": cpu_seconds([pid])} for i, pid in enumerate(pids)])
-        # Members begin to exit during the last round, so it counts only if it is the only timed one.
-        samples = samples[WARM_UP_ROUNDS - 1 : max(trial.rounds - 1, WARM_UP_ROUNDS + 1)]
-        return _summarize(list(members.messages().values()), [*map(list, zip(*samples, strict=True))], trial)
+            if count in sampled_rounds:
+                samples.append([{**hosts.read_counters(i), "cpu": cpu_seconds([pid])} for i, pid in enumerate(pids)])
+        usage = [
+            {name: (last[name] - first[name]) / (sampled_rounds[1] - sampled_rounds[0]) for name in first}
+            | {"sockets": max(first["sockets"], last["sockets"])}
+            for first, last in zip(*samples, strict=True)
+        ]
+        return _summarize(list(members.messages().values()), usage, hosts.network, trial)
 
 
 def _create_arguments(trial: Trial) -> dict[str, Any]:
     arguments: dict[str, Any] = {"members": trial.trainers, "rounds": trial.rounds}
+    if not trial.own_learner:
+        arguments["sync_interval"] = 1
     if trial.validators:
         arguments["validators"] = True
     if trial.secure_aggregation:
@@ -83,7 +95,7 @@ def _select(log: list[dict[str, Any]], event: str) -> list[dict[str, Any]]:
 
 
 def _summarize(
-    logs: list[list[dict[str, Any]]], samples_by_host: list[list[dict[str, Any]]], trial: Trial
+    logs: list[list[dict[str, Any]]], usage_by_host: list[dict[str, float]], network: Network, trial: Trial
 ) -> Measurement:
     ends = [log[-1] for log in logs]
     models = [end["model"] for end in ends if end["model"]]
@@ -93,23 +105,40 @@ def _summarize(
     timed = [_select(log, "round")[WARM_UP_ROUNDS - 1 :] for log in logs]
     if any(len(rounds) < 2 for rounds in timed):
         sys.exit("A member loaded too few merged models to time a round. Raise --rounds.")
-    reports_by_host = [[{**sample, "messages": 0} for sample in samples_by_host[0]]] * (trial.hub == "relay") + timed
-    hub, *others = (
-        Costs(
-            max(sample["sockets"] for sample in samples),
-            _increase_per_round(reports, "messages"),
-            _increase_per_round(samples, "packets"),
-            _increase_per_round(samples, "cpu"),
-        )
-        for samples, reports in zip(samples_by_host, reports_by_host, strict=True)
-    )
+    # A member reads its counters exactly when its round ends. A relay reports nothing.
+    reported = [
+        {name: _increase_per_round(rounds, name) for name in ("sent", "received", "messages")} for rounds in timed
+    ]
+    if trial.hub == "relay":
+        reported.insert(0, {"messages": 0})
+    usage = [sampled | own for sampled, own in zip(usage_by_host, reported, strict=True)]
+    hub, *others = (Costs(host["sockets"], host["messages"], host["packets"], host["cpu"]) for host in usage)
+    sent, received = ([host[name] for host in usage] for name in ("sent", "received"))
     return Measurement(
         seconds=statistics.median(_increase_per_round(rounds, "at") for rounds in timed),
-        bytes_sent=[_increase_per_round(rounds, "sent") for rounds in reports_by_host],
+        bytes_sent=sent,
+        link_seconds=network.link_seconds(sent, received),
+        cpu_seconds=[host["cpu"] for host in usage],
+        timeline=build_timeline([end["steps"] for end in ends], since=min(rounds[0]["at"] for rounds in timed)),
         peak_memory=max(end["peak_memory"] for end in ends),
         irregularity=_find_incomplete_merge(logs, trial) or _find_irregularity(timed, trial),
         costs={"hub": hub, "member": Costs(*map(statistics.mean, zip(*others, strict=True)))},
     )
+
+
+def build_timeline(steps_by_member: Iterable[Iterable[tuple[str, float]]], since: float) -> dict[str, float]:
+    """Return the median seconds from the start of a training after `since` to the first time of each later step."""
+    delays = defaultdict(list)
+    for steps in steps_by_member:
+        started_at, seen = -math.inf, set()
+        for name, at in steps:
+            if name == "train":
+                started_at, seen = at, set()
+            elif started_at >= since and name not in seen:
+                seen.add(name)
+                delays[name].append(at - started_at)
+    medians = {name: statistics.median(seconds) for name, seconds in delays.items()}
+    return dict(sorted(medians.items(), key=lambda item: item[1]))
 
 
 def _find_incomplete_merge(logs: list[list[dict[str, Any]]], trial: Trial) -> str | None:

@@ -12,13 +12,15 @@ WARM_UP_ROUNDS = 2
 
 @dataclass(frozen=True)
 class Trial:
-    """The size and settings of a run. The defaults are those for which the aims hold."""
+    """The size and settings of a run."""
 
     members: int = 6
     """The number of hosts, including the hub."""
     hub: Hub = "member"
     mib: float = 4
     rounds: int = 6
+    own_learner: bool = False
+    """Whether members have a learner of their own, which sends float32, instead of a ready-made one."""
     codec: str | None = None
     secure_aggregation: bool = False
     validators: bool = False
@@ -27,6 +29,8 @@ class Trial:
     """The number of validators, or None to leave that to the tickets' default."""
     delay: float = 0
     """The one-way delay between members, in seconds."""
+    link_factor: float = 1
+    """The factor by which all links are faster than those of the network."""
     code: Path | None = None
     """Another revision of swarmp2p to run instead of the checkout."""
 
@@ -64,6 +68,12 @@ class Measurement:
     """The traffic of each member's host, starting with the founder's."""
     peak_memory: int | None = None
     """The largest peak of a peer's anonymous memory without its learner's, in bytes."""
+    link_seconds: float | None = None
+    """The time that the busiest link needs for the bytes of a round, in its busier direction."""
+    cpu_seconds: list[float] = field(default_factory=list)
+    """The CPU time of each host, including its validator."""
+    timeline: dict[str, float] = field(default_factory=dict)
+    """For each step of a round, the median seconds after the start of a member's training."""
     irregularity: str | None = None
     """The reason why the rounds are not comparable with complete ones, if there is one."""
     costs: dict[str, Costs] = field(default_factory=dict)
