@@ -21,6 +21,7 @@ import tempfile
 import tomllib
 import types
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -218,7 +219,7 @@ def models(prefix: str) -> Iterator[tuple[str, str]]:
     from swarmp2p.core.tensor_schema import canonical_model_file_schema
     from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME
     from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
-    from swarmp2p.ml.merge.quantization import MERGED_MODEL_BITS_BY_CODEC
+    from swarmp2p.ml.merge.quantization import MERGED_MODEL_STEPS_BY_CODEC
     from tests.ml.merge.files import merge_file
     from tests.ml.merge.noise_files import file_with
 
@@ -228,7 +229,7 @@ def models(prefix: str) -> Iterator[tuple[str, str]]:
     )
     ways = [
         *((wire, "plain") for wire in UPDATE_CODECS_BY_NAME),
-        *(("int4", down) for down in MERGED_MODEL_BITS_BY_CODEC),
+        *(("int4", down) for down in MERGED_MODEL_STEPS_BY_CODEC),
         ("topk", "sparse"),
         ("plain", "sparse"),
     ]
@@ -281,12 +282,13 @@ def masked(prefix: str) -> Iterator[tuple[str, str]]:
 
     weights = canonical_model_file_schema([(dtype, dtype, (ELEMENTS + 13,)) for dtype in MEAN_KERNELS_BY_DTYPE])
     counts = [3_000_000_019, 7, 903, 12]
-    for kind in rule_classes(prefix):
+    codecs = [{"wire": "masked", "top": 1000}, {"wire": "masked.2"}, {"wire": "masked.2", "mask_bits": 16}]
+    for kind, codec in product(rule_classes(prefix), codecs):
         groups = [[0, 1, 2, 3]] if kind.OF_THE_MEAN else [[0, 3], [1, 2]]
-        rule = kind(wire="masked", top=1000, group=1 if kind.OF_THE_MEAN else 2)
+        rule = kind(**codec, group=1 if kind.OF_THE_MEAN else 2)
         model = rule.model_schema(weights)
         heads = [file_with(model, 9_000 + 100 * number) for number in range(rule.heads)]
-        files = masked_files(rule, (weights, model), heads[0], counts, groups)
+        files = masked_files(rule, weights, heads[0], counts, groups)
         yield f"{rule.id}, masked updates", hashlib.sha256(b"".join(files)).hexdigest()
         yield (
             f"{rule.id}, all dtypes",
@@ -294,11 +296,10 @@ def masked(prefix: str) -> Iterator[tuple[str, str]]:
         )
 
 
-def masked_files(
-    rule: Any, schemas: tuple[Any, Any], head: bytes, counts: list[int], groups: list[list[int]]
-) -> list[bytes]:
+def masked_files(rule: Any, weights: Any, head: bytes, counts: list[int], groups: list[list[int]]) -> list[bytes]:
     """Return one masked update per entry of `counts`, using fixed mask seeds."""
-    from swarmp2p.ml.merge.secure_aggregation import MemberMaskingParameters, PairwiseMask, write_masked_update
+    from swarmp2p.ml.merge.secure_aggregation import Declaration, PairwiseMask
+    from swarmp2p.ml.merge.tensors import memory_map_model_file
     from tests.ml.merge.noise_files import file_with
 
     made = []
@@ -307,16 +308,15 @@ def masked_files(
         before.write_bytes(head)
         for me in range(len(counts)):
             (members,) = [group for group in groups if me in group]
-            trained.write_bytes(file_with(schemas[0], 100 * me))
+            trained.write_bytes(file_with(weights, 100 * me))
             masks = [
                 PairwiseMask(hashlib.sha256(bytes(sorted((me, other)))).digest(), me < other)
                 for other in members
                 if other != me
             ]
-            with trained.open("rb") as weights:
-                write_masked_update(
-                    rule.wire, weights, before, schemas, out, MemberMaskingParameters(counts[me], len(members), masks)
-                )
+            files = memory_map_model_file(trained), memory_map_model_file(before)
+            declared = [Declaration(counts[member], 8) for member in members]
+            rule.wire.write(*files, out, Declaration(counts[me], 8), declared, masks)
             made.append(out.read_bytes())
     return made
 

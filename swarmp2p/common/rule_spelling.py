@@ -3,6 +3,8 @@
 from importlib.metadata import entry_points
 
 RULE_ENTRY_POINT_GROUP = "swarmp2p.merge_rules"
+DEFAULT_DRAFT_RULE = "weighted_mean"
+"""The rule of a draft that states none. It has no version, so the initial model chooses its codec."""
 MASKED_SUMS_RULE = "weighted_mean;codec=masked;top=1;hides=sums"
 """The rule with which the members learn only the exact total of their sums."""
 

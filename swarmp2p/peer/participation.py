@@ -21,7 +21,7 @@ from swarmp2p.peer.main_loop import PeerMainLoop
 from swarmp2p.peer.record.merged_models import MergedModels, load_final_model
 from swarmp2p.peer.runtime.round_stream import CompletedRoundStream
 from swarmp2p.peer.status.judgment_warning import JudgmentMonitor
-from swarmp2p.peer.status.round_times import CodecAdvisor, RoundTimer
+from swarmp2p.peer.status.round_times import RoundTimer
 from swarmp2p.peer.status.snapshot import build_status, maintain_status_file
 from swarmp2p.peer.status.status_text import list_first_names
 from swarmp2p.peer.status.wait_log import WaitLog
@@ -63,7 +63,6 @@ class Participation:
         )
         self._evaluation = EvaluationService(context)
         self._timer = RoundTimer(context)
-        self._codec_advisor = CodecAdvisor(context)
         self._applied_at = trio.current_time()
         self._trained_before = 0.0
         self._has_saved_results = False
@@ -197,8 +196,7 @@ class Participation:
             return
         self.last_round = number
         ctx.has_served_final_model = False  # If it had, the members have reopened the swarm.
-        if (times := self._timer.finish_round(number)) is not None:
-            self._codec_advisor.add(times)
+        self._timer.finish_round(number)
         now = trio.current_time()
         learner = ctx.site.learner
         round_ = Round(

@@ -35,8 +35,8 @@ from swarmp2p.control.terms.manifest_schema import hides_only_sums, uses_secure_
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address, Phase
+from swarmp2p.ml.merge.masked_range import MaskedRangeCodec
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.ml.merge.secure_aggregation import MaskedCodec, require_unclipped_scalers
 from swarmp2p.ml.merge.tensors import memory_map_model_file, read_schema, require_weights_match_schema
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.metrics import format_count
@@ -440,8 +440,8 @@ def dry_run_script_on_one_batch(
             _shared_budget(terms, planned_runs).require_fit(demand, ledger or runner.ledger_name)
         with mark_model_error_text_as_untrusted():
             validate_model_update_file(trained, read_schema(trained), terms.max_abs)
-            if model is not None and isinstance(codec := rule_from_draft(terms.rule).wire, MaskedCodec):
-                require_unclipped_scalers(codec, memory_map_model_file(trained), memory_map_model_file(model))
+            if model is not None and isinstance(codec := rule_from_draft(terms.rule).wire, MaskedRangeCodec):
+                codec.require_unclipped_scalers(memory_map_model_file(trained), memory_map_model_file(model))
         learner.set_weights(trained)
         metrics = learner.evaluate() or {}
     return kind_of(program.files).describe_dry_run(format_count(samples), terms.metric.name, metrics)

@@ -22,7 +22,8 @@ from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule
 from swarmp2p.ml.merge.chunk_layout import make_file_chunk_reader
 from swarmp2p.ml.merge.rule import RoundInputs, Rule
-from swarmp2p.ml.merge.secure_aggregation import MaskedCodec, MemberMaskingParameters, write_masked_update
+from swarmp2p.ml.merge.secure_aggregation import MaskedCodec
+from swarmp2p.ml.merge.tensors import memory_map_model_file
 from swarmp2p.ml.privacy.trial import Spending
 from swarmp2p.ml.update_guard import UpdateMagnitude
 from swarmp2p.peer import learner as peer_learner
@@ -246,9 +247,9 @@ class MergedModelSequence:
         rows = sum(update.weight for update in updates)
         groups = self._mask_groups(len(updates))
         if isinstance(rule.wire, MaskedCodec):
-            updates = _cap_masked_weights(updates, groups, rule.wire)
+            updates = self._encode_for_masking(updates, groups, rule.wire)
         with ExitStack() as stack:
-            files = [stack.enter_context(path.open("rb")) for path in self._encode_updates(updates, groups)]
+            files = [stack.enter_context(update.path.open("rb")) for update in updates]
             heads = [stack.enter_context(head.open("rb")) for head in self._heads[: rule.heads]]
             out = stack.enter_context(merged.open("wb"))
             weights = [update.weight for update in updates]
@@ -288,35 +289,21 @@ class MergedModelSequence:
             for group in partition_into_masking_groups((1 << members) - 1, abi_word(self._merge_count), codec.group)
         ]
 
-    def _encode_updates(self, updates: Sequence[SimulatedModelUpdate], groups: Sequence[Sequence[int]]) -> list[Path]:
-        """Return the update files to merge. Secure aggregation masks are omitted, because they cancel and do not change
-        the sum.
-        """
-        terms, codec = self._terms, self._terms.rule.wire
-        if not isinstance(codec, MaskedCodec):
-            return [update.path for update in updates]
-        paths = [self._folder / f"sent-{number}.safetensors" for number in range(len(updates))]
-        for group in groups:
-            for position in group:
-                contribution = MemberMaskingParameters(updates[position].weight, len(group))
-                with updates[position].path.open("rb") as weights:
-                    write_masked_update(
-                        codec, weights, self.head, (terms.weights_schema, terms.schema), paths[position], contribution
-                    )
-        return paths
-
-
-def _cap_masked_weights(
-    updates: Sequence[SimulatedModelUpdate], groups: Sequence[Sequence[int]], codec: MaskedCodec
-) -> list[SimulatedModelUpdate]:
-    """Let no member outweigh the rest of its group, as `SecureAggregationMasker` ensures among real peers."""
-    weights = [min(update.weight, codec.weight_cap) for update in updates]
-    for group in groups:
-        total = sum(weights[position] for position in group)
-        for position in group:
-            if others := total - weights[position]:
-                weights[position] = min(weights[position], others)
-    return [replace(update, weight=weight) for update, weight in zip(updates, weights, strict=True)]
+    def _encode_for_masking(
+        self, updates: Sequence[SimulatedModelUpdate], groups: Sequence[Sequence[int]], codec: MaskedCodec
+    ) -> list[SimulatedModelUpdate]:
+        """Return the updates as peers would send them, but without the masks, which cancel in the sum."""
+        head = memory_map_model_file(self.head)
+        trained = [memory_map_model_file(update.path) for update in updates]
+        declared = [codec.declare(update.weight, own, head) for update, own in zip(updates, trained, strict=True)]
+        sent = [*updates]
+        for positions in groups:
+            group = [declared[position] for position in positions]
+            for position in positions:
+                path = self._folder / f"sent-{position}.safetensors"
+                codec.write(trained[position], head, path, declared[position], group)
+                sent[position] = replace(updates[position], path=path, weight=codec.weigh(declared[position], group))
+        return sent
 
 
 def _file_cid(path: Path) -> str:

@@ -13,6 +13,7 @@ from swarmp2p.ml.auto_method.model_files import match_method
 from swarmp2p.ml.auto_method.momentum import effective_apply_rule
 from swarmp2p.ml.extra_state import add_state_tensors, find_state_tensors
 from swarmp2p.ml.merge.apply_rules import check_training_during_merge_allowed, parse_model_adoption_rule
+from swarmp2p.ml.merge.codec_choice import rule_for_model
 from swarmp2p.ml.merge.genesis import initial_model_file, validated_initial_model_schema
 from swarmp2p.ml.merge.nesting import reject_speculative_training_options
 from swarmp2p.ml.merge.registry import require_rule_suits_update_codec, rule_from_draft
@@ -21,6 +22,7 @@ from swarmp2p.ml.merge.tensors import (
     detect_array_framework,
     infer_schema_without_local_only_tensors,
     infer_weights_schema,
+    read_schema,
 )
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.ml.tied_tensors import write_initial_model
@@ -115,6 +117,7 @@ def create_swarm(
     untrained = get_untrained() if get_untrained else None
     model = _prepare_initial_model_file(initial_model, learner_weights, untrained, factory.folder)
     genesis = stack.enter_context(initial_model_file(rule, model))
+    rule = rule_for_model(manifest.rule, read_schema(genesis))
     schema = validated_initial_model_schema(genesis, rule, manifest.max_abs)
     limits = manifest.settings.limit_updates is not False
     apply_rule = effective_apply_rule(

@@ -15,6 +15,7 @@ from swarmp2p.control.terms.manifest_schema import (
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, MessageRefused, SwarmError
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
+from swarmp2p.ml.merge.codec_choice import leaves_codec_open
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.peer.options import resolve_evaluation_disclosure
 from swarmp2p.programs.study_parameters import VALIDATION_PARAMETER, expand_parameters
@@ -63,6 +64,12 @@ class StudyTerms:
         return min(self.by_site_count.values(), key=lambda terms: (terms.f, terms.min_updates))
 
 
+def spell_planned_rule(rule: str) -> str:
+    """Validate a draft's rule, and return its ID unless each run's initial model is to choose the codec."""
+    rule_id = rule_from_draft(rule).id
+    return rule if leaves_codec_open(rule) else rule_id
+
+
 def planned_terms(study: Study, site_count: int) -> Manifest:
     """Parse the settings that a proposal states for `site_count` sites, without comparing them with the others."""
     terms = parse_manifest(study.terms[str(site_count)], f"the settings for {site_count} sites")
@@ -81,7 +88,7 @@ def planned_terms(study: Study, site_count: int) -> Manifest:
     return replace(
         strip_derived_manifest_fields(terms),
         founders=tuple(map(placeholder_founder_address, range(1, site_count + 1))),
-        rule=rule_from_draft(terms.rule).id,
+        rule=spell_planned_rule(terms.rule),
         apply=parse_model_adoption_rule(terms.apply, complete=False).id,
     )
 

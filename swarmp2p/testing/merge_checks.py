@@ -77,7 +77,7 @@ def _without_masks(rule: Rule) -> Rule:
     if not rule.wire.masked:
         return rule
     _, version, parameters = parse_rule_id(rule.id)
-    own = {name: value for name, value in parameters.items() if name not in ("wire", "group", "package")}
+    own = {name: value for name, value in parameters.items() if name not in ("wire", "group", "mask_bits", "package")}
     return rule.from_parameters(version, own)
 
 

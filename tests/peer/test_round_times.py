@@ -1,25 +1,18 @@
-"""The division of a round's time, and the advice that follows from it."""
+"""The division of a round's time."""
 
 import json
-import logging
 import math
 from contextlib import AsyncExitStack
 from types import SimpleNamespace as Fake
 
-import numpy as np
 import pytest
 import trio
 import trio.testing
 
 from swarmp2p import PeerSettings
 from swarmp2p.core.types import CHUNK_SIZE, Phase
-from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.ml.merge.tensors import read_schema
-from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.learner import LearnerThread
-from swarmp2p.peer.state.hooks import ExtensionHooks
-from swarmp2p.peer.state.jobs import Jobs
-from swarmp2p.peer.status.round_times import CODEC_ADVICE_FILE, CodecAdvisor, RoundTimer, RoundTimes
+from swarmp2p.peer.status.round_times import RoundTimer, RoundTimes
 from swarmp2p.peer.status.snapshot import status_to_json
 from swarmp2p.peer.status.status_text import describe_round_seconds
 from tests.peer.swarm_support import Average
@@ -175,71 +168,3 @@ async def test_the_status_counts_a_pause_as_waiting(tmp_path, virtual_time):
 def test_the_line_of_the_status_command():
     line = describe_round_seconds({"training": 12.2, "transferring": 0.31, "waiting": 300})
     assert line == "this member's last round: training 12 s, transferring 0.3 s, waiting 5 min"
-
-
-SLOW, FAST = RoundTimes(5, 30, 5), RoundTimes(30, 5, 5)
-
-
-async def advice_for(
-    home, caplog, rounds=(SLOW,) * 6, rule="weighted_mean", size=1_000_000, dtype=np.float32, **differences
-):
-    """Run a new advisor, as after a restart, and return its warnings."""
-    facts = Fake(**{"is_remote": True, "me": b"f", "shares_statistics": False} | differences)
-    write_initial_model({"weight": np.zeros(size, dtype)}, home / "model.safetensors")
-
-    async def run_inline(work):
-        return work()
-
-    jobs = Jobs()
-    advisor = CodecAdvisor(
-        Fake(
-            site=Fake(home=Fake(path=home), learner=Fake(capabilities=facts)),
-            contract=Fake(address=b"c"),
-            manifest=Fake(founders=(b"f",)),
-            store=Fake(me=facts.me),
-            view=Fake(member=lambda me: Fake(address=me, owner=me)),
-            tls=Fake(server=Fake(has_remote_client=facts.is_remote)),
-            extensions=ExtensionHooks(),
-            rule=rule_from_draft(rule),
-            models=Fake(schema=lambda: run_inline(lambda: read_schema(home / "model.safetensors"))),
-            run_in_thread=run_inline,
-            jobs=jobs,
-        )
-    )
-    caplog.clear()
-    async with jobs.open():
-        for times in rounds:
-            advisor.add(times)
-            await trio.testing.wait_all_tasks_blocked()
-    return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
-
-
-@pytest.mark.parametrize("rule", ["weighted_mean", "coordinate_median"])
-async def test_the_founder_is_told_once(tmp_path, caplog, rule):
-    (tmp_path / CODEC_ADVICE_FILE).write_text("damaged")
-    (advice,) = await advice_for(tmp_path, caplog, [RoundTimes(0, 1, 0)] * 3 + [FAST] + [SLOW] * 6, rule)
-    for part in ("30 s of 40 s", "0.5 MB instead of 4.0 MB", "up to 26 s", 'codec="int4"'):
-        assert part in advice
-    assert await advice_for(tmp_path, caplog) == []
-
-
-@pytest.mark.parametrize(
-    "differences",
-    [
-        {"rounds": [SLOW, SLOW, FAST] * 3},
-        {"rounds": [RoundTimes(5, 30, 3600)] * 4},
-        {"rounds": [RoundTimes(0.1, 3, 0.1)] * 4},
-        {"is_remote": False},
-        {"me": b"m"},
-        {"shares_statistics": True},
-        {"size": 1000},
-        {"dtype": np.int32},
-        {"rule": "weighted_mean;wire=masked"},
-        {"rule": "weighted_mean;wire=int8"},
-        {"rule": "weighted_mean;down=int8"},
-    ],
-    ids=str,
-)
-async def test_no_false_alarm(tmp_path, caplog, differences):
-    assert await advice_for(tmp_path, caplog, **differences) == []
-    assert not (tmp_path / CODEC_ADVICE_FILE).exists()

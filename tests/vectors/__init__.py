@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 FOLDER = Path(__file__).parents[2] / "interop" / "vectors"
-NAMES = ("tickets", "manifests", "masked", "roster", "merge_plan")
+NAMES = ("tickets", "manifests", "masked", "masked_grid", "roster", "merge_plan")
 """Each name is that of a file in `FOLDER`, and of the module whose function `vectors` returns its content."""
 
 

@@ -8,13 +8,8 @@ from swarmp2p.core.mask_groups import find_member_positions_per_group, partition
 from swarmp2p.core.types import bitmap_of
 from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.ml.merge.secure_aggregation import (
-    MemberMaskingParameters,
-    PairwiseMask,
-    derive_pairwise_mask_seed,
-    write_masked_update,
-)
-from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.ml.merge.secure_aggregation import Declaration, PairwiseMask, derive_pairwise_mask_seed
+from swarmp2p.ml.merge.tensors import memory_map_model_file, read_schema
 from tests.ml.merge.files import merge_file
 from tests.vectors import each_case, read_vectors
 
@@ -41,16 +36,15 @@ def _masks(member: dict[str, Any], group: dict[str, Any], members: list[dict[str
 def test_updates_are_masked(case: dict[str, Any], tmp_path: Path) -> None:
     head, trained, update = tmp_path / "head", tmp_path / "trained", tmp_path / "update"
     head.write_bytes(HEAD)
-    schema = read_schema(head)
     codec = rule_from_id(case["rule"]).wire
     for group in case["groups"]:
         for index in group["members"]:
             member = case["members"][index]
             trained.write_bytes(bytes.fromhex(member["trained"]))
             masks = _masks(member, group, case["members"])
-            parameters = MemberMaskingParameters(member["weight"], len(group["members"]), masks)
-            with trained.open("rb") as weights:
-                write_masked_update(codec, weights, head, (schema, schema), update, parameters)
+            own = Declaration(member["weight"])
+            files = memory_map_model_file(trained), memory_map_model_file(head)
+            codec.write(*files, update, own, [own] * len(group["members"]), masks)
             assert update.read_bytes().hex() == member["update"]
 
 
@@ -76,3 +70,4 @@ def test_updates_are_merged(case: dict[str, Any], tmp_path: Path) -> None:
 def test_every_update_codec_has_vectors() -> None:
     rules = {case["rule"] for case in [*read_vectors("merge_rules")["cases"], *VECTORS["cases"]]}
     assert {rule_from_id(rule).wire.name for rule in rules} == {*UPDATE_CODECS_BY_NAME, "masked"}
+    assert {rule_from_id(case["rule"]).wire.name for case in read_vectors("masked_grid")["cases"]} == {"masked.2"}

@@ -13,6 +13,10 @@ has Flower's formula and defaults. FedProx has `mu=0.1`, because Flower's defaul
 auto take about 50 CPU minutes, and the other trainers another 30. `--svg docs/biased-sites.svg` draws the README's
 picture.
 
+`--codecs` instead compares the default codec and secure aggregation with plain updates, in about 50 CPU minutes. It adds a
+row that fine-tunes all 11 million parameters of ResNet-18 with one seed, and fails if a codec is more than 0.3 points behind
+on average, or one point in a row. Models without a tensor of 4,096 elements stay exact by default.
+
 Disjoint sites have no class in common, and skewed ones draw their shares of each class from a Dirichlet distribution
 with alpha 0.2. Among unequal sites, each one's odds of getting a row are a quarter of the previous one's, and ten times
 as high for its own classes. A shifted site's images are brighter, and have half the contrast. A small site has 3% of
@@ -45,8 +49,8 @@ from pathlib import Path
 from benchmarks.learning.biased_sites.costs import print_costs
 from benchmarks.learning.biased_sites.plot import LABELS, plot_accuracy
 from benchmarks.learning.biased_sites.report import Report
-from benchmarks.learning.biased_sites.runs import MAIN_TRAINERS, TRAINERS, Experiment, Outcome, Run
-from benchmarks.learning.biased_sites.scenarios import SCENARIOS, Scenario
+from benchmarks.learning.biased_sites.runs import CODECS, MAIN_TRAINERS, TRAINERS, Experiment, Outcome, Run
+from benchmarks.learning.biased_sites.scenarios import LARGE_MODEL, SCENARIOS, Scenario
 from swarmp2p.ml.plots import render_inline_svg
 
 STRESS_RATE_FACTOR = 3
@@ -108,6 +112,9 @@ def make_parser() -> argparse.ArgumentParser:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--stress", action="store_true", help="compare with FedAvg at three times the learning rate")
     mode.add_argument("--costs", action="store_true", help="compare the traffic and the CPU time with FedAvg")
+    mode.add_argument(
+        "--codecs", action="store_true", help="compare the default codec and the masks with plain updates"
+    )
     mode.add_argument("--svg", type=Path, metavar="FILE", help="also draw the classification rows into this file")
     parser.add_argument(
         "--seeds", type=int, metavar="N", help="default: 3, or 1 with --stress; small tables get a multiple"
@@ -118,7 +125,8 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def select_scenarios(parser: argparse.ArgumentParser, options: argparse.Namespace) -> list[Scenario]:
-    scenarios = [row for row in SCENARIOS if options.only in str(row) or options.only in row.kind]
+    rows = [LARGE_MODEL, *SCENARIOS] if options.codecs else SCENARIOS
+    scenarios = [row for row in rows if options.only in str(row) or options.only in row.kind]
     if options.skip_reserved:
         scenarios = [row for row in scenarios if not row.is_reserved]
     if options.banking77 is None and any(row.task == "LoRA" for row in scenarios):
@@ -133,6 +141,19 @@ def select_scenarios(parser: argparse.ArgumentParser, options: argparse.Namespac
     return scenarios
 
 
+def compare_codecs(scenarios: Sequence[Scenario], banking77: Path, options: argparse.Namespace) -> int:
+    runs = [
+        Run(row, codec, seed)
+        for row in scenarios
+        for codec in CODECS
+        for seed in range(1 if row == LARGE_MODEL else (options.seeds or 3) * row.seed_factor)
+    ]
+    report = Report(perform_all(runs, banking77, options.processes, options.keep))
+    misses = report.missed_codec_goals()
+    print(report.codec_table(), *(f"Too many points behind plain: {miss}" for miss in misses), sep="\n")
+    return int(bool(misses))
+
+
 def main() -> int:
     parser = make_parser()
     options = parser.parse_args()
@@ -141,6 +162,8 @@ def main() -> int:
     if options.costs:
         print_costs([row for row in scenarios if row.is_classification], banking77)
         return 0
+    if options.codecs:
+        return compare_codecs(scenarios, banking77, options)
     trainers = options.trainers or (("FedAvg", "auto") if options.stress else TRAINERS)
     if options.svg and not set(LABELS) <= set(trainers):
         parser.error(f"--svg needs the trainers {', '.join(LABELS)}. Add them to --trainers.")

@@ -5,13 +5,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import mean
 from typing import Literal
 
-from benchmarks.learning.biased_sites.runs import MAIN_TRAINERS, TRAINERS, Outcome, Run
+from benchmarks.learning.biased_sites.runs import CODECS, MAIN_TRAINERS, TRAINERS, Outcome, Run
 from benchmarks.learning.biased_sites.scenarios import Scenario
 
 Model = Literal["best", "latest"]
 
 MAX_POINTS_BEHIND_FEDAVG: dict[Model, float] = {"best": 1, "latest": 3}
 MAX_MEAN_POINTS_BEHIND_POOLED = 1.5
+MAX_MEAN_POINTS_BEHIND_PLAIN = 0.3
+MAX_POINTS_BEHIND_PLAIN = 1
 MODEL_NAMES: dict[Model, str] = {"best": "exported", "latest": "latest"}
 SCORE_NOTE = (
     "Cells give the test score of the exported / latest model, as a mean over the seeds. Accuracy, R² and Dice are in "
@@ -79,6 +81,31 @@ class Report:
             failures = [f"\n* {run}" for run in self.runs_where_only_auto_diverges()]
             sections.append(f"Runs in which only auto diverges:{''.join(failures) or ' none'}")
         return "\n\n".join(sections)
+
+    def codec_table(self) -> str:
+        """Return each row's score with plain updates, and what the other codecs gain and send relative to them."""
+        others = [name for name in CODECS if name != "plain"]
+        lines = []
+        for row in self._rows:
+            sent = {name: self._outcomes[row, name][0].bytes_per_round for name in CODECS}
+            gains = [f"{-self.points_behind(row, name, 'plain'):+.2f}" for name in others]
+            shares = [f"{sent[name] / sent['plain']:.0%}" for name in others]
+            lines.append([str(row), row.objective.format_score(self.score(row, "plain")), *gains, *shares])
+        lines.append(["Mean", "", *(f"{-self._mean_behind_plain(name):+.2f}" for name in others), "", ""])
+        return _format_table(["Row", "plain", "Default", "Masks", "Default's bytes", "Masks' bytes"], lines)
+
+    def missed_codec_goals(self) -> list[str]:
+        """Describe where the exported model of the default codec or of the masks is too far behind that of `plain`."""
+        misses = []
+        for name in CODECS:
+            gaps = {str(row): self.points_behind(row, name, "plain") for row in self._rows}
+            misses += [f"{name}, {row}: {gap:.2f}" for row, gap in gaps.items() if gap > MAX_POINTS_BEHIND_PLAIN]
+            if (gap := self._mean_behind_plain(name)) > MAX_MEAN_POINTS_BEHIND_PLAIN:
+                misses.append(f"{name}, on average: {gap:.2f}")
+        return misses
+
+    def _mean_behind_plain(self, trainer: str) -> float:
+        return mean(self.points_behind(row, trainer, "plain") for row in self._rows)
 
     def _classification_table(self) -> str:
         trainers = [trainer for trainer in TRAINERS if trainer in self._trainers]

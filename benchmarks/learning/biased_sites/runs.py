@@ -30,13 +30,19 @@ SWARMS: dict[str, dict[str, Any]] = {
     "FedProx": {"method": "fedprox;mu=0.1"},  # Flower's default of 0 is FedAvg.
     "auto": {},
 }
+CODECS: dict[str, dict[str, Any]] = {
+    "plain": {"codec": "plain"},
+    "auto": {},
+    "masked": {"rule": "weighted_mean;codec=masked"},
+}
+"""The swarms that `--codecs` compares, which all have the default method."""
 TRAINERS = ("Pooled", "Alone", *SWARMS)
 MAIN_TRAINERS = ("Pooled", "FedAvg", "auto")
 """The trainers of every row. The others run only on the classification rows."""
 
 
 class Run(NamedTuple):
-    """A run whose `trainer` is "Pooled", "Alone" or a key of `SWARMS`."""
+    """A run whose `trainer` is "Pooled", "Alone" or a key of `SWARMS` or `CODECS`."""
 
     scenario: Scenario
     trainer: str
@@ -56,6 +62,7 @@ class Outcome:
             doubled its loss.
         rounds: The number of rounds that the run was given.
         cpu_seconds: The time for training and testing, without that for loading the data.
+        bytes_per_round: The bytes that a member of a real swarm would receive in the last round.
     """
 
     best: float
@@ -63,6 +70,7 @@ class Outcome:
     has_diverged: bool = False
     rounds: int = 0
     cpu_seconds: float = 0.0
+    bytes_per_round: int = 0
 
 
 def _warm_up_and_decay(step: int, steps: int) -> float:
@@ -144,7 +152,9 @@ class Experiment:
         if run.trainer == "Pooled":
             interval = run.scenario.interval * members
             return self._simulate(lambda: self.make_learner(None), 1, sync_interval=interval, method="fedavg")
-        return self._simulate(self.make_learner, members, sync_interval=run.scenario.interval, **SWARMS[run.trainer])
+        return self._simulate(
+            self.make_learner, members, sync_interval=run.scenario.interval, **(SWARMS | CODECS)[run.trainer]
+        )
 
     def _train_alone(self, member: int) -> float:
         torch.manual_seed(self._run.seed + member)
@@ -160,4 +170,5 @@ class Experiment:
         best = self.test(history.best)
         latest = best if history.best_round == self.rounds else self.test(history.final)
         has_lost_an_update = any(round_.included < members for round_ in history.rounds)
-        return Outcome(best, latest, has_lost_an_update or self._objective.has_collapsed(latest, best))
+        has_diverged = has_lost_an_update or self._objective.has_collapsed(latest, best)
+        return Outcome(best, latest, has_diverged, bytes_per_round=history.rounds[-1].bytes)

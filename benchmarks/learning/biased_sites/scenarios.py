@@ -112,6 +112,9 @@ SCENARIOS = (
     _small_site("Leaves", "Adam", members=3, interval=5, rounds=100, seed_factor=2, is_reserved=True),
 )
 
+LARGE_MODEL = Scenario("Whole ResNet-18", "momentum", "skewed", 3, is_reserved=True)
+"""A row with 11 million parameters, which only `--codecs` runs, with one seed."""
+
 
 class Split(NamedTuple):
     """The inputs as the sites see them, each site's training and validation rows, and the test rows of all sites."""

@@ -73,7 +73,7 @@ async def start_peer(config: str, log: IO[bytes]) -> trio.Process:
     return process  # type: ignore[no-any-return]
 
 
-SECURE_AGGREGATION_MERGE_RULE = "weighted_mean;top=1000;wire=masked"
+SECURE_AGGREGATION_MERGE_RULE = "weighted_mean;codec=masked"
 """The merge rule for secure aggregation, under which members see only the merged result."""
 BATCHES_PER_ROUND = 8
 """About half an epoch. In longer rounds, each peer forgets more of the digits that it lacks."""

@@ -65,6 +65,7 @@ from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.content.unixfs import cid, hash_bytes, hash_file
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
+from swarmp2p.ml.merge.codec_choice import rule_for_model
 from swarmp2p.ml.merge.genesis import initial_model_file, validated_initial_model_schema
 from swarmp2p.ml.merge.method_tensors import EARLIER_AUTO_PROBLEM, has_earlier_auto
 from swarmp2p.ml.merge.registry import require_current_rule, require_rule_suits_update_codec, rule_from_draft
@@ -158,12 +159,14 @@ def complete_draft_manifest(manifest: Manifest, model: Path) -> Manifest:
             the draft, or the terms document cannot be read.
         SchemaMismatch: If the model cannot be used as the first model.
     """
-    rule = rule_from_draft(manifest.rule)
+    stated_rule = manifest.rule
     manifest = normalize_draft_manifest(manifest)
-    with initial_model_file(rule, model) as genesis:
+    with initial_model_file(rule_from_draft(stated_rule), model) as genesis:
+        rule = rule_for_model(stated_rule, read_schema(genesis))
         schema = validated_initial_model_schema(genesis, rule, manifest.max_abs)
         hashed = hash_file(genesis)
     update = rule.update_schema(schema)
+    manifest = replace(manifest, rule=rule.id)
     if manifest.version >= 5:
         manifest = replace(manifest, best_model_rule="combined" if rule.OF_THE_MEAN else "strict")
     return derive_timeouts(manifest.with_genesis(hashed.digest, hashed.size, schema.digest, update.size, update.digest))

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from swarmp2p.common.files import expand_user, read_toml
+from swarmp2p.common.rule_spelling import DEFAULT_DRAFT_RULE
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.manifest import Manifest, Metric
 from swarmp2p.control.terms.manifest_file import VERSION_MARKER_KEY, build_draft
@@ -295,12 +296,13 @@ class Draft:
     def document(self) -> dict[str, Any]:
         """Return the combined settings with the sections and keys of `swarm.toml`."""
         values = {key: each.value for key, each in self.without("codec").settings.items()}
+        key = KEY_BY_KEYWORD["rule"]
+        values.setdefault(key, DEFAULT_DRAFT_RULE)
         if codec := self.value("codec"):
             from swarmp2p.ml.merge.codec_choice import rule_with_codec  # This imports NumPy.
 
-            key = KEY_BY_KEYWORD["rule"]
-            rule = self.value("rule", MANIFEST_SCHEMA["merge"]["rule"].default)
-            values[key] = rule_with_codec(rule, codec, self.settings[key].label if key in values else "`rule`")
+            label = self.settings[key].label if key in self.settings else "`rule`"
+            values[key] = rule_with_codec(self.value("rule", DEFAULT_DRAFT_RULE), codec, label)
         if self.states("purpose_file") and not self.states("purpose"):
             values.pop(KEY_BY_KEYWORD["purpose"], None)
         document: dict[str, Any] = {}

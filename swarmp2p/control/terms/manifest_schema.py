@@ -330,7 +330,7 @@ MERGE_RULE_ID_FORMAT = ManifestValueFormat(
 
 def uses_secure_aggregation(rule: str) -> bool:
     """Return whether a merge (aggregation) rule, given by its ID or as typed in `swarm.toml`, masks updates."""
-    return "wire=masked" in normalize_rule_spelling(rule).split(";")
+    return any(part.partition(".")[0] == "wire=masked" for part in normalize_rule_spelling(rule).split(";"))
 
 
 def hides_only_sums(rule: str) -> bool:

@@ -1,5 +1,6 @@
 /* What merges spend their time on, for float32: differences from an earlier model as whole steps of a scale, 4 or 8 bits
- * each, of which 256 share a scale; their weighted mean; and the step of FedAdam and FedYogi.
+ * each, of which 256 share a scale; their weighted mean; and the step of FedAdam and FedYogi. A `curved` step q of 8 bits
+ * stands for its fourth power, with its sign.
  *
  * Each of NumPy's operations goes once through memory and the interpreter; here a block is done with while it is in the
  * processor's first cache. quantization.py and mean_rules.py compute the same bits in NumPy if this was not
@@ -52,18 +53,24 @@ limited(float value, float most)
     return value < -most ? -most : value;
 }
 
+INLINE float
+fourth_power(float step)
+{
+    return (step * __builtin_fabsf(step)) * (step * step);
+}
+
 /* Where a step leads to; -0 is stored as +0. */
 INLINE float
-reached(float before, int8_t step, float scale, float most)
+reached(float before, int8_t step, float scale, int curved, float most)
 {
-    const float moved = (float)step * scale;
+    const float moved = (curved ? fourth_power((float)step) : (float)step) * scale;
     return limited(before + moved, most) + 0.0f;
 }
 
-/* The scale by which the largest difference is the largest step; `coarse`: with no more significant bits than a step has.
- * Without their signs, floats are in the order of their bits; NaN is the largest. */
+/* The scale by which the largest difference is the largest step. `coarse`: with no more significant bits than a step has,
+ * or if curved, the next of 2, 32, 512 and so on. Without their signs, floats are in the order of their bits; NaN is the largest. */
 INLINE float
-scale_of(const float *difference, size_t count, int bits, int coarse)
+scale_of(const float *difference, size_t count, int bits, int curved, int coarse)
 {
     int32_t found = 0;
     for (size_t i = 0; i < count; i++) {
@@ -74,8 +81,10 @@ scale_of(const float *difference, size_t count, int bits, int coarse)
         uint32_t bits;
         float value;
     } scale = {(uint32_t)found};
-    scale.value /= bits == 8 ? 127.0f : 7.0f;
-    if (coarse)
+    scale.value /= curved ? fourth_power(coarse ? 127.5f : 127.0f) : bits == 8 ? 127.0f : 7.0f;
+    if (coarse && curved)
+        scale.bits = ((scale.bits >> 23 | 3) + 1) << 23;
+    else if (coarse)
         scale.bits = (scale.bits + (1u << (23 - bits))) >> (24 - bits) << (24 - bits);
     return scale.value;
 }
@@ -93,6 +102,19 @@ round_to(int8_t *restrict steps, const float *difference, size_t count, float sc
         step = step > most ? most : step;
         step = step > -most ? step : -most;
         steps[i] = (int8_t)(int32_t)step;
+    }
+}
+
+/* The steps whose fourth powers are nearest. NaN gives the largest one. */
+INLINE void
+round_to_curve(int8_t *restrict steps, const float *difference, size_t count, float scale)
+{
+    const float unit = scale > 0 ? scale : 1.0f;
+    for (size_t i = 0; i < count; i++) {
+        const float size = __builtin_fabsf(difference[i]) / unit, root = __builtin_sqrtf(__builtin_sqrtf(size));
+        const float below = (float)(int32_t)(root < 126.0f ? root : 126.0f);
+        const float step = size + size <= fourth_power(below) + fourth_power(below + 1.0f) ? below : below + 1.0f;
+        steps[i] = (int8_t)(int32_t)__builtin_copysignf(step, difference[i]);
     }
 }
 
@@ -127,8 +149,8 @@ unpacked(const uint8_t *stored, size_t at, size_t count, int bits, int8_t *restr
 /* The steps nearest to the way from `head` to `target` plus `earlier`, and in `left` what they leave out. All of these but
  * `target` may be NULL. */
 KERNEL void
-nearest(const Float *target, const Float *earlier, const Float *head, size_t count, int bits, int coarse, float most,
-        uint8_t *stored, Float *scales, Float *left)
+nearest(const Float *target, const Float *earlier, const Float *head, size_t count, int bits, int curved, int coarse,
+        float most, uint8_t *stored, Float *scales, Float *left)
 {
     static const float zeros[BLOCK];
     for (size_t done = 0; done < count; done += BLOCK) {
@@ -143,12 +165,15 @@ nearest(const Float *target, const Float *earlier, const Float *head, size_t cou
         }
         for (size_t i = 0; i < here; i++)
             difference[i] = wanted[i] - from[i];
-        const float scale = *scales++ = scale_of(difference, here, bits, coarse);
-        round_to(steps, difference, here, scale, bits);
+        const float scale = *scales++ = scale_of(difference, here, bits, curved, coarse);
+        if (curved)
+            round_to_curve(steps, difference, here, scale);
+        else
+            round_to(steps, difference, here, scale, bits);
         pack(stored + done * (size_t)bits / 8, steps, here, bits);
         if (left)
             for (size_t i = 0; i < here; i++)
-                left[done + i] = wanted[i] - reached(from[i], steps[i], scale, most);
+                left[done + i] = wanted[i] - reached(from[i], steps[i], scale, curved, most);
     }
 }
 
@@ -156,7 +181,7 @@ nearest(const Float *target, const Float *earlier, const Float *head, size_t cou
  * value in its tensor, where steps and scales begin with those that it needs. `out` may be `head`. */
 KERNEL void
 mean(const Float *head, size_t count, size_t members, const Py_buffer *stored, const Py_buffer *scales, const Float *shares,
-     size_t first, int bits, float most, Float *out)
+     size_t first, int bits, int curved, float most, Float *out)
 {
     const size_t odd = bits == 4 ? first % 2 : 0;
     size_t here;
@@ -168,7 +193,7 @@ mean(const Float *head, size_t count, size_t members, const Py_buffer *stored, c
             const int8_t *steps = unpacked(stored[member].buf, odd + done, here, bits, room);
             const float scale = ((const Float *)scales[member].buf)[block], share = shares[member];
             for (size_t i = 0; i < here; i++)
-                sum[i] += reached(head[done + i], steps[i], scale, most) * share;
+                sum[i] += reached(head[done + i], steps[i], scale, curved, most) * share;
         }
         memcpy(out + done, sum, 4 * here); /* a sum that begins with +0 is never -0 */
     }
@@ -288,13 +313,14 @@ static PyObject *
 py_nearest(PyObject *module, PyObject *arguments)
 {
     PyObject *o[6];
-    int bits, coarse;
+    int bits, curved, coarse;
     float most;
     (void)module;
-    if (!PyArg_ParseTuple(arguments, "OOOipfOOO:nearest", o, o + 1, o + 2, &bits, &coarse, &most, o + 3, o + 4, o + 5))
+    if (!PyArg_ParseTuple(arguments, "OOOippfOOO:nearest", o, o + 1, o + 2, &bits, &curved, &coarse, &most, o + 3, o + 4,
+                          o + 5))
         return NULL;
     Held held = room_for(6);
-    require(&held, bits == 4 || bits == 8);
+    require(&held, (bits == 4 && !curved) || bits == 8);
     const Float *target = take(&held, o[0], 0, PyBUF_SIMPLE, 0);
     const size_t count = floats(&held);
     const Float *earlier = take(&held, o[1], 4 * count, PyBUF_SIMPLE, 1), *head = take(&held, o[2], 4 * count, PyBUF_SIMPLE, 1);
@@ -303,7 +329,7 @@ py_nearest(PyObject *module, PyObject *arguments)
     Float *left = take(&held, o[5], 4 * count, PyBUF_WRITABLE, 1);
     if (!held.failed) {
         Py_BEGIN_ALLOW_THREADS
-        nearest(target, earlier, head, count, bits, coarse, most, steps, scales, left);
+        nearest(target, earlier, head, count, bits, curved, coarse, most, steps, scales, left);
         Py_END_ALLOW_THREADS
     }
     return release(&held);
@@ -314,11 +340,11 @@ py_mean(PyObject *module, PyObject *arguments)
 {
     PyObject *o[5];
     Py_ssize_t first;
-    int bits;
+    int bits, curved;
     float most;
     (void)module;
-    if (!PyArg_ParseTuple(arguments, "OO!O!OnifO:mean", o, &PyTuple_Type, o + 1, &PyTuple_Type, o + 2, o + 3, &first, &bits,
-                          &most, o + 4))
+    if (!PyArg_ParseTuple(arguments, "OO!O!OnipfO:mean", o, &PyTuple_Type, o + 1, &PyTuple_Type, o + 2, o + 3, &first, &bits,
+                          &curved, &most, o + 4))
         return NULL;
     const size_t members = (size_t)PyTuple_Size(o[1]), odd = bits == 4 ? (size_t)first % 2 : 0;
     Held held = room_for(3 + 2 * members);
@@ -331,7 +357,7 @@ py_mean(PyObject *module, PyObject *arguments)
     Float *out = take(&held, o[4], 4 * count, PyBUF_WRITABLE, 0);
     if (!held.failed) {
         Py_BEGIN_ALLOW_THREADS
-        mean(head, count, members, steps, scales, shares, (size_t)first, bits, most, out);
+        mean(head, count, members, steps, scales, shares, (size_t)first, bits, curved, most, out);
         Py_END_ALLOW_THREADS
     }
     return release(&held);
@@ -366,11 +392,11 @@ py_adaptive(PyObject *module, PyObject *arguments)
 
 static PyMethodDef functions[] = {
     {"nearest", py_nearest, METH_VARARGS,
-     "nearest(target, earlier, head, bits, coarse, most, steps, scales, left): writes the last three.\n\n"
+     "nearest(target, earlier, head, bits, curved, coarse, most, steps, scales, left): writes the last three.\n\n"
      "The steps nearest to the way from `head` to `target` plus `earlier`, and what they leave out. `earlier`, `head` and\n"
      "`left` may be None."},
     {"mean", py_mean, METH_VARARGS,
-     "mean(head, steps, scales, shares, first, bits, most, out): the weighted mean of where members' steps lead to.\n\n"
+     "mean(head, steps, scales, shares, first, bits, curved, most, out): the weighted mean of where members' steps lead to.\n\n"
      "`first` is the place of the first value in its tensor; what steps lead to is brought into +-most."},
     {"adaptive", py_adaptive, METH_VARARGS,
      "adaptive(head, updates, shares, first, second, rates, yogi, role, out): weights (role 0) or a moment (1, 2)."},

@@ -6,6 +6,7 @@ lists them in its header, whose hash the contract stores, so all members agree o
 """
 
 import json
+import math
 from collections.abc import Iterable
 from difflib import get_close_matches
 from functools import lru_cache
@@ -19,6 +20,8 @@ NON_TRAINABLE_METADATA_KEY = "swarmp2p.untrained"
 """The key in a model's header metadata that holds the names of non-trainable tensors as a JSON list."""
 EXTRA_STATE_PREFIX = "swarmp2p.state/"
 """The prefix of the tensors of fitted state from outside the model (see `swarmp2p.ml.extra_state`)."""
+MIN_LARGE_TENSOR_ELEMENTS = 4096
+"""The size from which rounding a tensor saves enough. Smaller ones often hold coefficients that differ in their units."""
 
 
 def is_state_tensor(name: str) -> bool:
@@ -36,6 +39,14 @@ def non_trainable_tensor_names(schema: ModelFileSchema) -> frozenset[str]:
         SchemaMismatch: The list is malformed or names a tensor that does not exist.
     """
     return _find_own_non_trainable_names(schema).union(filter(is_state_tensor, schema.by_name()))
+
+
+@lru_cache(maxsize=8)
+def large_trained_tensor_names(schema: ModelFileSchema) -> frozenset[str]:
+    """Return the names of the tensors that the default codecs round. All others are exact."""
+    untrained = non_trainable_tensor_names(schema)
+    large = (each for each in schema.tensors if math.prod(each.shape) >= MIN_LARGE_TENSOR_ELEMENTS)
+    return frozenset(each.name for each in large if each.dtype in FLOATS and each.name not in untrained)
 
 
 def _find_own_non_trainable_names(schema: ModelFileSchema) -> frozenset[str]:

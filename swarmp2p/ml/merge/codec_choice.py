@@ -1,13 +1,21 @@
-"""The choice of an update codec apart from the merge rule, whose parameter `wire` stores it."""
+"""The choice of a swarm's codecs, which its merge rule stores in the parameters `wire`, `down` and `mask_bits`.
+
+A draft's rule leaves that choice *open* if it has no version and names no codec, or only `masked`. The initial model then
+decides, so that `create`, `found`, projects, studies and `simulate` all choose alike.
+"""
 
 from swarmp2p.common.rule_spelling import normalize_rule_spelling
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME, latest_codec_version
-from swarmp2p.ml.merge.rule import strip_rule_whitespace_and_semicolon
-from swarmp2p.ml.merge.secure_aggregation import MaskedCodec
+from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.ml.merge.buffers import large_trained_tensor_names
+from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME
+from swarmp2p.ml.merge.masked_range import MaskedRangeCodec
+from swarmp2p.ml.merge.method_tensors import uses_auto
+from swarmp2p.ml.merge.registry import rule_from_draft, with_newest_codecs
+from swarmp2p.ml.merge.rule import MASKED_RANGE_PARAMETERS, Rule, strip_rule_whitespace_and_semicolon
 
 CODEC_NAMES = tuple(name for name in UPDATE_CODECS_BY_NAME if "." not in name)
-_VALID_CODECS = f"The codecs are {', '.join(CODEC_NAMES)}. The default, plain, is lossless."
+_VALID_CODECS = f"The codecs are {', '.join(CODEC_NAMES)}. Only plain is lossless."
 
 
 def require_known_codec(codec: object) -> None:
@@ -30,24 +38,64 @@ def rule_with_codec(rule: str, codec: str, label: str = "`rule`") -> str:
         ConfigError: The rule names another codec, or uses secure aggregation.
     """
     named = codec_of_rule(rule)
-    if named == MaskedCodec.name:
+    if named == MaskedRangeCodec.name:
         raise ConfigError(
             f"`codec` is {codec}, but {label} enables secure aggregation, whose masked updates have their own encoding.",
-            "Omit `codec`, or remove wire=masked from the rule.",
+            "Omit `codec`, and add mask_bits=16 to the rule for small updates or mask_bits=64 for exact ones. Or remove "
+            "wire=masked from the rule.",
         )
     if named not in (None, codec):
         raise ConfigError(
             f"`codec` is {codec}, but {label} selects the codec {named}.", f"Set only one of them. {_VALID_CODECS}"
         )
-    if named is not None or codec == "plain":
-        return rule
     name, *parameters = _split(rule)
-    if "/" not in name:
-        return ";".join([name, *parameters, f"wire={codec}"])
-    # A rule with a version is used exactly as written, so nothing else would add these defaults.
-    if not any(parameter.startswith("down=") for parameter in parameters):
-        parameters.append(f"down={UPDATE_CODECS_BY_NAME[codec].down}")
-    return ";".join([name, *sorted([*parameters, f"wire={latest_codec_version(codec)}"])])
+    if named is not None or ("/" in name and codec == "plain"):
+        return rule
+    parameters.append(f"wire={codec}")
+    # A rule with a version is used exactly as written, so nothing else would add the defaults.
+    return ";".join([name, *(sorted(with_newest_codecs(parameters)) if "/" in name else parameters)])
+
+
+def leaves_codec_open(rule: str) -> bool:
+    """Return whether the initial model chooses the codec of a draft's `rule`."""
+    if "/" in _split(rule)[0]:
+        return False
+    if codec_of_rule(rule) == MaskedRangeCodec.name:
+        return _stated_parameters(rule).isdisjoint({"mask_bits", *MASKED_RANGE_PARAMETERS}) and "wire=masked" in _split(
+            rule
+        )
+    return _stated_parameters(rule).isdisjoint({"wire", "down"})
+
+
+def rule_for_model(rule: str, model: ModelFileSchema) -> Rule:
+    """Return the rule of a new swarm, whose draft has `rule`, and whose initial model has the schema `model`.
+
+    Only a model with the method `auto` is known to be trained by gradients. Any other may hold sums, and stays exact.
+    """
+    if not (leaves_codec_open(rule) and uses_auto(model) and large_trained_tensor_names(model)):
+        return rule_from_draft(rule)
+    small = "wire=int8" if codec_of_rule(rule) is None else "mask_bits=16"
+    return rule_from_draft(";".join([*_split(rule), small]))
+
+
+def describes_stored_rule(rule: str, stored: str) -> bool:
+    """Return whether a draft's `rule` without a version could have founded a swarm that has the rule ID `stored`."""
+    if "/" in _split(rule)[0]:
+        return False
+    wanted = rule_from_draft(rule)
+    actual = rule_from_draft(stored)
+    derived = {"wire", "down", "mask_bits"} - _stated_parameters(rule)
+
+    def describe(each: Rule) -> tuple[object, ...]:
+        values = {name: value for name, value in each.parameters.items() if name not in derived}
+        codecs = {name: str(values[name]).partition(".")[0] for name in values.keys() & {"wire", "down"}}
+        return each.NAME, each.PACKAGE, each.wire.masked, values | codecs
+
+    return describe(wanted) == describe(actual)
+
+
+def _stated_parameters(rule: str) -> set[str]:
+    return {part.partition("=")[0] for part in _split(rule)[1:]}
 
 
 def _split(rule: str) -> list[str]:

@@ -4,7 +4,7 @@ The rule parameter `wire` selects the codec.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from math import prod
 from pathlib import Path
@@ -26,7 +26,7 @@ from swarmp2p.ml.merge.alignment import (
     count_update_padding_bytes,
     split_range_at_section_boundaries,
 )
-from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
+from swarmp2p.ml.merge.buffers import large_trained_tensor_names, non_trainable_tensor_names
 from swarmp2p.ml.merge.chunk_layout import (
     ChunkedTensorReader,
     TensorElementRange,
@@ -38,7 +38,12 @@ from swarmp2p.ml.merge.chunk_layout import (
 from swarmp2p.ml.merge.floats import FLOATS, TensorElementArray, as_compute_dtype, narrow
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE, shares
 from swarmp2p.ml.merge.quantization import (
+    CURVED_STEPS,
     ELEMENTS_PER_SCALE_FACTOR,
+    INT4_STEPS,
+    INT8_STEPS,
+    MERGED_MODEL_STEPS_BY_CODEC,
+    StepFormat,
     add_delta_within_limits,
     add_quantized_delta,
     add_scaled_delta,
@@ -350,7 +355,7 @@ def _write_tensor_elements(
 
 
 class UncompressedWeightsCodec(Wire):
-    """The default update codec `plain`, which stores the weights unchanged, in the layout of the initial model.
+    """The update codec `plain`, which stores the weights unchanged, in the layout of the initial model.
 
     It needs no parameter and is omitted from rule IDs.
     """
@@ -375,7 +380,7 @@ class HalfPrecisionCodec(Wire):
     """
 
     keep = 2
-    down = "int8"
+    down = "int8.2"
 
     def __init__(self, name: str, dtype: str) -> None:
         self.name = name
@@ -436,12 +441,14 @@ class DeltaCodec(Wire):
 
     heads = 1
     keep = 3
-    trained_only = True
-    """Whether only trainable tensors are quantized, rather than all float tensors."""
     block_size: int
     """The number of elements that share a scale."""
     dtype: str
     """The safetensors dtype of the encoded bytes."""
+
+    def quantized_names(self, weights: ModelFileSchema) -> Collection[str]:
+        """Return the names of the tensors that are quantized if they hold floats."""
+        return tensors_by_name(weights).keys() - non_trainable_tensor_names(weights)
 
     def encoded_shape(self, shape: tuple[int, ...], count: int) -> tuple[int, ...]:
         """Return the shape of the encoded bytes for a tensor with this `shape` and `count` elements."""
@@ -582,10 +589,10 @@ def _is_delta_encoded(update: ModelFileSchema, part: TensorElementRange) -> bool
 
 @lru_cache(maxsize=8)
 def _delta_encoded_update_schema(codec: DeltaCodec, weights: ModelFileSchema) -> ModelFileSchema:
-    unquantized = non_trainable_tensor_names(weights) if codec.trained_only else frozenset()
+    quantized = codec.quantized_names(weights)
 
     def encode_entries(tensor: TensorHeaderEntry, name: str, shape: tuple[int, ...]) -> list[TensorSpec]:
-        if tensor.dtype not in FLOATS or tensor.name in unquantized:
+        if tensor.dtype not in FLOATS or tensor.name not in quantized:
             return [(name, tensor.dtype, shape)]
         if name + QUANTIZATION_SCALE_NAME_SUFFIX in tensors_by_name(weights) and not codec.padded:
             raise SchemaMismatch(
@@ -733,30 +740,38 @@ class QuantizedCodec(DeltaCodec):
     256 elements.
 
     A value is decoded as h + q s, where s = max|x - h| / q_max over the block and q = round((x - h) / s), with ties to
-    even. |q| is at most q_max, which is 127 or 7 (see `quantization`). An update has a quarter or an eighth of the size
-    of float32 weights, plus 4 bytes per scale, which adds 1.6% to an `int8` update and 3.1% to an `int4` update.
+    even. |q| is at most q_max, which is 127 or 7. An update has a quarter or an eighth of the size of float32 weights,
+    plus 4 bytes per scale, which adds 1.6% to an `int8` update and 3.1% to an `int4` update.
 
-    The first version of `int8` quantizes all float tensors, including non-trainable ones.
+    The current `int8` has curved steps (see `quantization`), and quantizes only large tensors. Its first version quantizes
+    all float tensors, including non-trainable ones.
     """
 
     block_size = ELEMENTS_PER_SCALE_FACTOR
 
-    def __init__(self, name: str, *, bits: int, trained_only: bool = True, padded: bool = False) -> None:
-        self.name, self.padded, self.down = name, padded, f"int{bits}"
-        self._bits = bits
-        self.trained_only = trained_only
-        self.dtype = "I8" if bits == 8 else "U8"
+    def __init__(self, name: str, form: StepFormat, *, trained_only: bool = True, padded: bool = False) -> None:
+        self.name = name
+        self.padded = padded
+        self.down = next(down for down, steps in MERGED_MODEL_STEPS_BY_CODEC.items() if steps == form)
+        self.dtype = "I8" if form.bits == 8 else "U8"
+        self._form = form
+        self._trained_only = trained_only
+
+    def quantized_names(self, weights: ModelFileSchema) -> Collection[str]:
+        if self._form.is_curved:
+            return large_trained_tensor_names(weights)
+        return super().quantized_names(weights) if self._trained_only else tensors_by_name(weights)
 
     def encoded_shape(self, shape: tuple[int, ...], count: int) -> tuple[int, ...]:
-        return shape if self._bits == 8 else super().encoded_shape(shape, count)
+        return shape if self._form.bits == 8 else super().encoded_shape(shape, count)
 
     def byte_range(self, first: int, end: int) -> tuple[int, int]:
-        return first * self._bits // 8, -(-end * self._bits // 8)
+        return first * self._form.bits // 8, -(-end * self._form.bits // 8)
 
     def quantize(
         self, target: TensorElementArray, head: TensorElementArray
     ) -> tuple[TensorElementArray, TensorElementArray]:
-        return quantize_delta(target, head, self._bits)
+        return quantize_delta(target, head, self._form)
 
     def add_delta(
         self,
@@ -767,7 +782,7 @@ class QuantizedCodec(DeltaCodec):
         first: int,
         out: TensorElementArray,
     ) -> None:
-        add_quantized_delta(dtype, head, stored, scales, self._bits, first, out)
+        add_quantized_delta(dtype, head, stored, scales, self._form, first, out)
 
     def _encode_with_feedback(
         self,
@@ -780,7 +795,7 @@ class QuantizedCodec(DeltaCodec):
     ) -> tuple[TensorRangesWithEncodedElements, TensorElementArray]:
         if not c_kernels_support_dtype(part.tensor.dtype):
             return super()._encode_with_feedback(part, weights, head, previous_residual, again=again)
-        stored, scales, remainder = quantize_with_residual(weights, previous_residual, head, self._bits)
+        stored, scales, remainder = quantize_with_residual(weights, previous_residual, head, self._form)
         return self._to_encoded_parts(part, stored, scales), remainder
 
     def mean(
@@ -804,7 +819,7 @@ class QuantizedCodec(DeltaCodec):
             )
             stored, scales = ([update.read_bytes(ranges) for update in updates] for ranges in locations)
             weighted_mean_of_quantized_updates(
-                head_values[span], stored, scales, shares(weights), self._bits, piece.first, out[span]
+                head_values[span], stored, scales, shares(weights), self._form, piece.first, out[span]
             )
         return True
 
@@ -815,14 +830,15 @@ UPDATE_CODECS_BY_NAME: Mapping[str, Wire] = {
         UncompressedWeightsCodec(),
         HalfPrecisionCodec("bf16", "BF16"),
         HalfPrecisionCodec("f16", "F16"),
-        QuantizedCodec("int8", bits=8, trained_only=False),
-        QuantizedCodec("int8.2", bits=8),
-        QuantizedCodec("int4", bits=4),
+        QuantizedCodec("int8", INT8_STEPS, trained_only=False),
+        QuantizedCodec("int8.2", INT8_STEPS),
+        QuantizedCodec("int4", INT4_STEPS),
         SparseCodec("sparse"),
-        QuantizedCodec("int8.3", bits=8, padded=True),
-        QuantizedCodec("int4.2", bits=4, padded=True),
+        QuantizedCodec("int8.3", INT8_STEPS, padded=True),
+        QuantizedCodec("int4.2", INT4_STEPS, padded=True),
         SparseCodec("sparse.2", padded=True),
         TopKCodec(),
+        QuantizedCodec("int8.4", CURVED_STEPS, padded=True),
     )
 }
 """The codecs whose updates can be decoded individually, by the value of the rule parameter `wire`.

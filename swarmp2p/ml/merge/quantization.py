@@ -2,11 +2,15 @@
 
 A difference is stored as an integer number of *steps* of its block's scale. Both updates and merged models can be
 transmitted in this form.
+
+Even steps lose every difference that is far below the largest in its block, such as that of an unscaled column's
+coefficient. A *curved* step q therefore stands for q⁴ scales. Differences near the largest are then off by up to 1.6%,
+one that is 50,000 times smaller by up to a quarter, and none by more than its own size.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 
@@ -22,13 +26,27 @@ except ImportError:  # No C compiler was available when the package was installe
 
 ELEMENTS_PER_SCALE_FACTOR = 256
 """The number of elements that share one quantization scale."""
-MAX_QUANTIZED_VALUE_BY_BIT_WIDTH = {8: 127, 4: 7}
-"""The largest quantized value for each bit width."""
+
+
+class StepFormat(NamedTuple):
+    """The bits of a step, which are 4 or 8, and whether it stands for its fourth power."""
+
+    bits: int
+    is_curved: bool = False
+
+    @property
+    def largest(self) -> int:
+        return (1 << self.bits - 1) - 1
+
+
+INT4_STEPS = StepFormat(4)
+INT8_STEPS = StepFormat(8)
+CURVED_STEPS = StepFormat(8, is_curved=True)
 
 _NIBBLES_BY_BYTE = (np.arange(256)[:, None] >> np.array([0, 4]) & 15).astype(np.int8)
-_INT4_PAIR_BY_BYTE = np.where(
-    MAX_QUANTIZED_VALUE_BY_BIT_WIDTH[4] < _NIBBLES_BY_BYTE, _NIBBLES_BY_BYTE - 16, _NIBBLES_BY_BYTE
-).astype(np.float32)
+_INT4_PAIR_BY_BYTE = np.where(INT4_STEPS.largest < _NIBBLES_BY_BYTE, _NIBBLES_BY_BYTE - 16, _NIBBLES_BY_BYTE).astype(
+    np.float32
+)
 """The two signed 4-bit values that each byte encodes."""
 _SINGLE_INPUT_AVERAGING_WEIGHTS = np.ones(1, np.float32)
 """The normalized weights of a mean with a single input."""
@@ -44,41 +62,61 @@ def reshape_to_padded_blocks(
 
 
 def quantize_delta(
-    target: TensorElementArray, head: TensorElementArray, bits: int, *, coarse: bool = False
+    target: TensorElementArray, head: TensorElementArray, form: StepFormat, *, coarse: bool = False
 ) -> tuple[TensorElementArray, TensorElementArray]:
-    """Quantize the difference `target - head` to integer multiples (steps) of a per-block scale, rounding ties to even.
+    """Quantize the difference `target - head` to the nearest steps of a per-block scale.
 
     Args:
         target: The new values.
         head: The values of the earlier model.
-        bits: The bits per step, 4 or 8.
-        coarse: Whether to round each scale to no more significant bits than a step has.
+        form: The format of the steps.
+        coarse: Whether each scale must be recoverable from the values to which its steps lead. It is then rounded to
+            no more significant bits than a step has, or for curved steps, up to twice a power of 16.
 
     Returns:
-        The packed steps and the scale of each block. An odd number of 4-bit steps is padded with a zero. Each scale
-        maps the largest difference in its block to the largest step, even if it is coarse.
+        The packed steps and the scale of each block. An odd number of 4-bit steps is padded with a zero.
     """
     if _steps is not None:
-        stored, scales = _allocate_quantized_buffers(target.size, bits)
+        stored, scales = _allocate_quantized_buffers(target.size, form.bits)
         operands = (target, head) if target.dtype == np.float32 else ((target - head).astype(np.float32), None)
-        _steps.nearest(operands[0], None, operands[1], bits, coarse, 0.0, stored, scales, None)
+        _steps.nearest(operands[0], None, operands[1], *form, coarse, 0.0, stored, scales, None)
         return stored, scales
     rows = reshape_to_padded_blocks(target - head)
-    scales = np.abs(rows).max(axis=1) / np.float32(MAX_QUANTIZED_VALUE_BY_BIT_WIDTH[bits])
-    if coarse:
-        raw, dropped_bits = scales.view(np.uint32), np.uint32(24 - bits)
-        raw[:] = (raw + (np.uint32(1) << (dropped_bits - np.uint32(1)))) >> dropped_bits << dropped_bits
+    scales = _choose_scales(np.abs(rows).max(axis=1), form, coarse=coarse)
     quotients = rows / np.where(scales > 0, scales, np.float32(1))[:, None]
-    steps = (
-        np.clip(np.rint(quotients), -MAX_QUANTIZED_VALUE_BY_BIT_WIDTH[bits], MAX_QUANTIZED_VALUE_BY_BIT_WIDTH[bits])
-        .astype(np.int8)
-        .view(np.uint8)
-        .reshape(-1)
-    )
-    if bits == 8:
+    nearest = _round_to_curve(quotients) if form.is_curved else np.clip(np.rint(quotients), -form.largest, form.largest)
+    steps = nearest.astype(np.int8).view(np.uint8).reshape(-1)
+    if form.bits == 8:
         return steps[: target.size], scales
     nibbles = steps[: -(-target.size // 2) * 2] & 15
     return nibbles[::2] | nibbles[1::2] << np.uint8(4), scales
+
+
+def _fourth_power(steps: TensorElementArray) -> TensorElementArray:
+    powers: TensorElementArray = (steps * np.abs(steps)) * (steps * steps)
+    return powers
+
+
+def _choose_scales(maxima: TensorElementArray, form: StepFormat, *, coarse: bool) -> TensorElementArray:
+    largest = np.array(form.largest + 0.5 if form.is_curved and coarse else form.largest, np.float32)
+    scales: TensorElementArray = maxima / (_fourth_power(largest) if form.is_curved else largest)
+    raw = scales.view(np.uint32)
+    if coarse and form.is_curved:
+        # Each step at this scale is a step at a sixteenth of it, so no rounding can change which values are reachable.
+        raw[:] = (raw >> 23 | 3) + 1 << 23
+    elif coarse:
+        dropped_bits = 24 - form.bits
+        raw[:] = (raw + (1 << dropped_bits - 1)) >> dropped_bits << dropped_bits
+    return scales
+
+
+def _round_to_curve(quotients: TensorElementArray) -> TensorElementArray:
+    sizes = np.abs(quotients)
+    below = np.floor(np.fmin(np.sqrt(np.sqrt(sizes)), CURVED_STEPS.largest - 1))
+    above = below + 1
+    is_below_nearer = sizes + sizes <= _fourth_power(below) + _fourth_power(above)
+    steps: TensorElementArray = np.copysign(np.where(is_below_nearer, below, above), quotients)
+    return steps
 
 
 def _allocate_quantized_buffers(count: int, bits: int) -> tuple[TensorElementArray, TensorElementArray]:
@@ -90,7 +128,7 @@ def add_quantized_delta(
     base: TensorElementArray,
     stored: TensorElementArray,
     scales: TensorElementArray,
-    bits: int,
+    form: StepFormat,
     first: int,
     out: TensorElementArray,
 ) -> None:
@@ -104,21 +142,21 @@ def add_quantized_delta(
         base: The values of the earlier model, in the float dtype used for arithmetic.
         stored: The packed steps, starting with the byte that holds element `first`.
         scales: The scales, starting with that of the block that holds element `first`.
-        bits: The bits per step, 4 or 8.
+        form: The format of the steps.
         first: The index of the first element in its tensor.
         out: The array that receives the result.
     """
     if _steps is not None and out.dtype == np.float32:
-        _steps.mean(base, (stored,), (scales,), _SINGLE_INPUT_AVERAGING_WEIGHTS, first, bits, LIMITS[dtype], out)
+        _steps.mean(base, (stored,), (scales,), _SINGLE_INPUT_AVERAGING_WEIGHTS, first, *form, LIMITS[dtype], out)
         return
-    if bits == 8:
+    if form.bits == 8:
         steps = stored.view(np.int8)[: out.size].astype(np.float32)
     else:
         steps = np.take(_INT4_PAIR_BY_BYTE, stored, axis=0).reshape(-1)[first % 2 :][: out.size]
     add_scaled_delta(
         dtype,
         base,
-        steps,
+        _fourth_power(steps) if form.is_curved else steps,
         np.repeat(scales, ELEMENTS_PER_SCALE_FACTOR)[first % ELEMENTS_PER_SCALE_FACTOR :][: out.size],
         out,
     )
@@ -132,15 +170,21 @@ def c_kernels_support_dtype(dtype: str) -> bool:
 
 
 def quantize_with_residual(
-    weights: TensorElementArray, previous_residual: TensorElementArray | None, head: TensorElementArray, bits: int
+    weights: TensorElementArray,
+    previous_residual: TensorElementArray | None,
+    head: TensorElementArray,
+    form: StepFormat,
 ) -> tuple[TensorElementArray, TensorElementArray, TensorElementArray]:
     """Quantize the change of `weights` from the base model `head` with error feedback, in one pass.
 
     The quantized value is `weights + previous_residual - head`. Return the packed integers, the scale of each block,
     and the new residual (the quantization error).
     """
-    (stored, scales), residual = _allocate_quantized_buffers(weights.size, bits), np.empty(weights.size, np.float32)
-    _steps.nearest(weights, previous_residual, head, bits, False, LIMITS["F32"], stored, scales, residual)
+    (stored, scales), residual = (
+        _allocate_quantized_buffers(weights.size, form.bits),
+        np.empty(weights.size, np.float32),
+    )
+    _steps.nearest(weights, previous_residual, head, *form, False, LIMITS["F32"], stored, scales, residual)
     return stored, scales, residual
 
 
@@ -149,14 +193,14 @@ def weighted_mean_of_quantized_updates(
     stored: Sequence[FileChunkBytes],
     scales: Sequence[FileChunkBytes],
     shares: Sequence[float],
-    bits: int,
+    form: StepFormat,
     first: int,
     out: TensorElementArray,
 ) -> None:
     """Write to `out` the weighted mean of the members' quantized model updates, each decoded as in
     `add_quantized_delta`.
     """
-    _steps.mean(head, (*stored,), (*scales,), np.array(shares, np.float32), first, bits, LIMITS["F32"], out)
+    _steps.mean(head, (*stored,), (*scales,), np.array(shares, np.float32), first, *form, LIMITS["F32"], out)
 
 
 def fused_adaptive_optimizer_step(
@@ -209,8 +253,8 @@ def add_delta_within_limits(
     np.add(out, out.dtype.type(0.0), out=out)
 
 
-MERGED_MODEL_BITS_BY_CODEC = {"int8": 8, "int4": 4}
-"""The bits per quantized element of a merged model, by the value of the rule parameter `down`."""
+MERGED_MODEL_STEPS_BY_CODEC = {"int8": INT8_STEPS, "int8.2": CURVED_STEPS, "int4": INT4_STEPS}
+"""The format of a merged model's quantized differences, by the value of the rule parameter `down`."""
 QUANTIZABLE_DTYPES = ("F32", "F64")
 """The dtypes whose differences are quantized in merged models.
 
@@ -226,13 +270,19 @@ class ModelDeltaCodec:
         schema: The model's schema.
         bits: The bits per quantized element.
         unquantized: The names of tensors that are stored verbatim.
+        is_curved: Whether a step stands for its fourth power.
     """
 
     schema: ModelFileSchema
     bits: int
     unquantized: frozenset[str]
+    is_curved: bool = False
     padded: ClassVar[bool] = False
     """Whether encodings are largely zeros, which are worth compressing on any link."""
+
+    @property
+    def _form(self) -> StepFormat:
+        return StepFormat(self.bits, self.is_curved)
 
     @property
     def chunks(self) -> int:
@@ -277,7 +327,7 @@ class ModelDeltaCodec:
         self, run: SameDtypeElementRun, new: TensorElementArray, old: TensorElementArray
     ) -> list[bytes | memoryview]:
         """Encode the difference between a quantized run's `new` and `old` elements in `_encoded_run_size(run)` bytes."""
-        steps, scales = quantize_delta(new, old, self.bits, coarse=True)
+        steps, scales = quantize_delta(new, old, self._form, coarse=True)
         return [scales.view("<u2")[1::2].tobytes(), steps.data]
 
     def _decode_run(
@@ -287,7 +337,7 @@ class ModelDeltaCodec:
         scale_bits = np.frombuffer(data[: 2 * self._block_count(run)], "<u2")
         scales = (scale_bits.astype(np.uint32) << np.uint32(16)).view(np.float32)
         packed = np.frombuffer(data[scale_bits.nbytes :], np.uint8)
-        add_quantized_delta(str(run.dtype), old, packed, scales, self.bits, 0, out)
+        add_quantized_delta(str(run.dtype), old, packed, scales, self._form, 0, out)
 
     def round(self, index: int, merged: memoryview, before: FileChunkBytes) -> None:
         """Round the chunk `merged` in place to the nearest values that can be encoded as differences from `before`."""
@@ -295,7 +345,7 @@ class ModelDeltaCodec:
             new, old = _view_chunk_elements(run, merged), _view_chunk_elements(run, before)
             with np.errstate(all="ignore"):
                 add_quantized_delta(
-                    str(run.dtype), old, *quantize_delta(new, old, self.bits, coarse=True), self.bits, 0, new
+                    str(run.dtype), old, *quantize_delta(new, old, self._form, coarse=True), self._form, 0, new
                 )
 
     def _runs(self, index: int) -> tuple[SameDtypeElementRun, ...]:

@@ -14,6 +14,8 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.apply_rules import MODEL_ADOPTION_RULES_BY_NAME as APPLY_RULES
 from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME, TopKCodec, latest_codec_version
 from swarmp2p.ml.merge.flower_rules import FlowerFedAdam, FlowerFedYogi
+from swarmp2p.ml.merge.masked_grid import MaskedGridCodec
+from swarmp2p.ml.merge.masked_range import MaskedRangeCodec
 from swarmp2p.ml.merge.mean_rules import (
     FedAdam,
     FedAdamV1,
@@ -25,7 +27,7 @@ from swarmp2p.ml.merge.mean_rules import (
     WeightedMean,
 )
 from swarmp2p.ml.merge.robust_rules import CoordinateMedian, GeometricMedian, Krum, MultiKrum, TrimmedMean
-from swarmp2p.ml.merge.rule import Rule, parse_rule_id, strip_rule_whitespace_and_semicolon
+from swarmp2p.ml.merge.rule import MASKED_RANGE_PARAMETERS, Rule, parse_rule_id, strip_rule_whitespace_and_semicolon
 
 BUILTIN_RULES: Mapping[str, type[Rule]] = {
     rule.NAME: rule
@@ -99,35 +101,66 @@ def rule_from_draft(text: str) -> Rule:
     newest = _find_rule_class(name, package=package)
     _reject_duplicate_parameters(text, parameters)
     if not version:
-        for wire in (wire for wire in UPDATE_CODECS_BY_NAME if "." not in wire and f"wire={wire}" in parameters):
-            parameters = [
-                f"wire={latest_codec_version(wire)}" if parameter == f"wire={wire}" else parameter
-                for parameter in parameters
-            ]
-            if not any(parameter.startswith("down=") for parameter in parameters):
-                parameters.append(f"down={UPDATE_CODECS_BY_NAME[wire].down}")
+        parameters = with_newest_codecs(parameters)
     rule_id = ";".join([f"{name}/{version or newest.VERSION}", *sorted(parameters)])
     _, version_number, values = parse_rule_id(rule_id)
     values.pop("package", None)
     return _find_rule_class(name, version_number, package).from_parameters(version_number, values)
 
 
-def require_current_rule(text: str) -> None:
-    """Check that the merge rule of a new swarm's draft, and its codec, have their newest versions.
+def with_newest_codecs(parameters: Sequence[str]) -> list[str]:
+    """Give the codecs among a draft's `name=value` parameters their newest versions, and their default `down`."""
+    values = {each.partition("=")[0]: each.partition("=")[2] for each in parameters}
+    newest = {}
+    wire = values.get("wire", "")
+    if wire in UPDATE_CODECS_BY_NAME and "." not in wire:
+        newest["wire"] = latest_codec_version(wire)
+        newest["down"] = values.get("down", UPDATE_CODECS_BY_NAME[newest["wire"]].down)
+    elif wire == MaskedRangeCodec.name and values.keys().isdisjoint(MASKED_RANGE_PARAMETERS):
+        newest["wire"] = MaskedGridCodec.name
+        newest["down"] = values.get("down", "int8" if values.get("mask_bits") == "16" else "plain")
+    if newest.get("down", values.get("down")) == "int8":
+        newest["down"] = "int8.2"
+    others = [each for each in parameters if each.partition("=")[0] not in newest]
+    return [*others, *(f"{name}={value}" for name, value in newest.items())]
+
+
+def find_current_spelling(text: str) -> str | None:
+    """Return the draft rule that takes the place of one that only stored swarms may have, or None if `text` is current.
 
     Raises:
-        ConfigError: The rule is invalid, or it or its codec is superseded.
+        ConfigError: The rule is invalid.
     """
     rule = rule_from_draft(text)
     codec = rule.wire.name.partition(".")[0]
-    has_superseded_codec = rule.wire.name in UPDATE_CODECS_BY_NAME and rule.wire.name != latest_codec_version(codec)
-    if has_superseded_codec or type(rule) in SUPERSEDED_MERGE_RULE_VERSIONS:
-        _, *parameters = rule.id.split(";")
-        current = [f"codec={codec}" if each.startswith("wire=") else each for each in parameters]
+    has_range = isinstance(rule.wire, MaskedRangeCodec) and rule.wire.weight_cap > 1
+    is_superseded = type(rule) in SUPERSEDED_MERGE_RULE_VERSIONS or rule.parameters["down"] == "int8"
+    if not (has_range or is_superseded or (not rule.wire.masked and rule.wire.name != latest_codec_version(codec))):
+        return None
+    _, _, parameters = parse_rule_id(rule.id)
+    dropped = {"wire", *(MASKED_RANGE_PARAMETERS if has_range else ())}
+    kept = [f"{name}={value}" for name, value in parameters.items() if name not in dropped]
+    return ";".join([rule.NAME, *kept, *([] if rule.wire.plain else [f"codec={codec}"])])
+
+
+def require_current_rule(text: str) -> None:
+    """Check that the merge rule of a new swarm's draft, and its codecs, have their newest versions.
+
+    Raises:
+        ConfigError: The rule is invalid, or it or a codec is superseded.
+    """
+    if (current := find_current_spelling(text)) is None:
+        return
+    rule = rule_from_draft(text)
+    if isinstance(rule.wire, MaskedRangeCodec) and rule.wire.weight_cap > 1:
         raise ConfigError(
-            f"The merge rule {rule.id} has a superseded version, or its codec has. Only existing swarms keep those.",
-            f'Omit the versions, as in rule = "{";".join([rule.NAME, *current])}".',
+            f"The merge rule {rule.id} clips updates to a `range` and caps weights at a `top`. Only existing swarms do that.",
+            f'Masks now suit any scale and any weights. Use rule = "{current}".',
         )
+    raise ConfigError(
+        f"The merge rule {rule.id} has a superseded version, or its codec has. Only existing swarms keep those.",
+        f'Omit the versions, as in rule = "{current}".',
+    )
 
 
 def require_rule_suits_update_codec(rule: Rule) -> None:
@@ -142,25 +175,6 @@ def require_rule_suits_update_codec(rule: Rule) -> None:
             f"so the rule would discard them as outliers.",
             f"Use wire=int4 with {rule.NAME}, or use weighted_mean with wire=topk.",
         )
-
-
-def legacy_rules_for_unversioned_id(text: str) -> list[str]:
-    """Return the superseded rules that a stored swarm may have if its draft names a rule without a version.
-
-    They have explicit versions, and the newest comes first. A rule that already has a version gives an empty list.
-
-    Raises:
-        ConfigError: The rule is invalid.
-    """
-    name, *parameters = normalize_rule_spelling(strip_rule_whitespace_and_semicolon(text)).split(";")
-    if "/" in name:
-        return []
-    unpadded = ["wire=int8.2" if parameter == "wire=int8" else parameter for parameter in parameters]
-    if {"wire=int4", "wire=sparse"} & {*parameters} and not any(
-        parameter.startswith("down=") for parameter in parameters
-    ):
-        unpadded.append("down=int4")
-    return [";".join([f"{name}/{rule_from_draft(text).VERSION}", *unpadded]), ";".join([f"{name}/1", *parameters])]
 
 
 def _reject_duplicate_parameters(text: str, parameters: Sequence[str]) -> None:

@@ -24,7 +24,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.mask_groups import MAX_MEMBERS_PER_MASKED_SUM
 from swarmp2p.core.tensor_schema import ModelFileSchema, TensorHeaderEntry, require_chunk_aligned_elements
 from swarmp2p.core.types import CHUNK_SIZE
-from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
+from swarmp2p.ml.merge.buffers import large_trained_tensor_names, non_trainable_tensor_names
 from swarmp2p.ml.merge.chunk_layout import (
     ChunkedTensorReader,
     ChunkReadFunction,
@@ -37,6 +37,8 @@ from swarmp2p.ml.merge.chunk_layout import (
 )
 from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME, Wire
 from swarmp2p.ml.merge.floats import FLOATS, TensorElementArray, narrow, widen
+from swarmp2p.ml.merge.masked_grid import MaskedGridCodec
+from swarmp2p.ml.merge.masked_range import MaskedRangeCodec
 from swarmp2p.ml.merge.mean_kernels import (
     ELEMENTS_PER_COMPUTE_BLOCK,
     MAX_AGGREGATION_WEIGHT,
@@ -45,14 +47,13 @@ from swarmp2p.ml.merge.mean_kernels import (
     element_block_slices,
     require_ieee_arithmetic,
 )
-from swarmp2p.ml.merge.quantization import MERGED_MODEL_BITS_BY_CODEC, ModelDeltaCodec
+from swarmp2p.ml.merge.quantization import MERGED_MODEL_STEPS_BY_CODEC, ModelDeltaCodec
 from swarmp2p.ml.merge.rule_parameters import (
     Parameter,
     RuleParameterValue,
     format_merge_rule_parameter,
     parse_merge_rule_parameters,
 )
-from swarmp2p.ml.merge.secure_aggregation import MaskedCodec
 from swarmp2p.ml.merge.sparse_delta import SPARSE_DELTA_NAME, SPARSE_DELTA_VALUE_BITS, SparseModelDeltaCodec
 
 MAX_RULE_ID_LENGTH = 200
@@ -138,19 +139,26 @@ def strip_rule_whitespace_and_semicolon(text: object) -> str:
 
 
 PARAMETERS_SHARED_BY_ALL_RULES = (
-    Parameter("wire", "plain", words=(*UPDATE_CODECS_BY_NAME, MaskedCodec.name)),
-    Parameter("down", "plain", words=("plain", *MERGED_MODEL_BITS_BY_CODEC, SPARSE_DELTA_NAME)),
+    Parameter("wire", "plain", words=(*UPDATE_CODECS_BY_NAME, MaskedRangeCodec.name, MaskedGridCodec.name)),
+    Parameter("down", "plain", words=("plain", *MERGED_MODEL_STEPS_BY_CODEC, SPARSE_DELTA_NAME)),
     Parameter("range", 8.0, 0, 1e6, above=True),
     Parameter("top", 5000, 1, 2**23),
     Parameter("group", 1, 1, MAX_MEMBERS_PER_MASKED_SUM // 2),
     Parameter("hides", "all", words=("all", "sums")),
+    Parameter("mask_bits", "64", words=("16", "64")),
 )
 """The parameters that every merge rule accepts.
 
 `wire` is the codec of updates, and `down` is the encoding of merged models. The others apply to secure aggregation:
-`range` is the largest distance from the head, `top` is the cap on weights, and `group` is the minimum number of members
-that mask together (1 means all). With `hides=sums`, the members agree that trees and test results are not hidden.
+`group` is the minimum number of members that mask together (1 means all), and `mask_bits` is the size of a large
+tensor's elements. The first version of `masked` instead has `range`, the largest distance from the head, and `top`, the cap
+on weights. With its `hides=sums`, the members agree that trees and test results are not hidden.
 """
+MASKED_RANGE_PARAMETERS = frozenset({"range", "top", "hides"})
+_PARAMETERS_BY_MASKED_CODEC = {
+    MaskedRangeCodec.name: MASKED_RANGE_PARAMETERS | {"group"},
+    MaskedGridCodec.name: frozenset({"mask_bits", "group"}),
+}
 
 
 @dataclass(slots=True)
@@ -230,45 +238,49 @@ class Rule(ABC):
         self.wire: Wire = self._select_codec()
 
     def _select_codec(self) -> Wire:
-        name, masking_parameters = str(self.parameters["wire"]), {"range", "top", "group", "hides"}
-        if name != MaskedCodec.name:
-            changed = [
-                parameter.name
-                for parameter in PARAMETERS_SHARED_BY_ALL_RULES
-                if parameter.name in masking_parameters and self.parameters[parameter.name] != parameter.default
-            ]
-            if changed:
-                raise ConfigError(
-                    f"The merge rule parameter `{changed[0]}` applies only to secure aggregation.",
-                    "Add wire=masked to the rule to enable secure aggregation, or remove the parameter.",
-                )
-            return UPDATE_CODECS_BY_NAME[name]
-        clip_range, weight_cap, group = self.number("range"), int(self.parameters["top"]), int(self.parameters["group"])
-        if self.parameters["hides"] == "sums" and (self.NAME, clip_range, weight_cap, group) != (
-            "weighted_mean",
-            8,
-            1,
-            1,
-        ):
+        name = str(self.parameters["wire"])
+        allowed = {"wire", "down", *_PARAMETERS_BY_MASKED_CODEC.get(name, ())}
+        changed = [each.name for each in PARAMETERS_SHARED_BY_ALL_RULES if self.parameters[each.name] != each.default]
+        unused = [each for each in changed if each not in allowed]
+        if unused and name in UPDATE_CODECS_BY_NAME:
             raise ConfigError(
-                "The merge rule parameter hides=sums needs an exact total, in which every site has the same weight.",
-                f'Use the rule "{MASKED_SUMS_RULE}".',
+                f"The merge rule parameter `{unused[0]}` applies only to secure aggregation.",
+                "Add wire=masked to the rule to enable secure aggregation, or remove the parameter.",
             )
+        if unused:
+            raise ConfigError(f"The codec {name} has no parameter `{unused[0]}`.", "Remove it from the merge rule.")
+        if name in UPDATE_CODECS_BY_NAME:
+            return UPDATE_CODECS_BY_NAME[name]
+        group = int(self.parameters["group"])
+        codec = (
+            MaskedGridCodec(int(self.parameters["mask_bits"]), group)
+            if name == MaskedGridCodec.name
+            else self._create_masked_range_codec(group)
+        )
         if not self.OF_THE_MEAN and group == 1:
             raise ConfigError(
                 f"The merge rule {self.NAME} needs to compare individual updates, but secure aggregation hides them.",
                 "Add group=4 to the rule to compare groups of 4 members instead, or use weighted_mean, fedavgm, "
                 "fedadam or fedyogi. To disable secure aggregation, remove wire=masked from the rule.",
             )
+        return codec
+
+    def _create_masked_range_codec(self, group: int) -> MaskedRangeCodec:
+        clip_range = self.number("range")
+        weight_cap = int(self.parameters["top"])
+        hides_only_sums = self.parameters["hides"] == "sums"
+        if hides_only_sums and (self.NAME, clip_range, weight_cap, group) != ("weighted_mean", 8, 1, 1):
+            raise ConfigError(
+                "The merge rule parameter hides=sums needs an exact total, in which every site has the same weight.",
+                f'Use the rule "{MASKED_SUMS_RULE}".',
+            )
         if clip_range * weight_cap * MAX_MEMBERS_PER_MASKED_SUM > 2**23:
             raise ConfigError(
                 f"Secure aggregation would lose too much precision with the clipping range {clip_range:g} and "
                 f"the maximum member weight {weight_cap}.",
-                f"In the merge rule, lower `range` (the clipping range) or `top` (the maximum weight) so that "
-                f"their product is at most "
-                f"{2**23 // MAX_MEMBERS_PER_MASKED_SUM}.",
+                "Remove `range` and `top` from the merge rule. Without them, masks suit any scale and any weights.",
             )
-        return MaskedCodec(clip_range, weight_cap, group)
+        return MaskedRangeCodec(clip_range, weight_cap, group, caps_weights=not hides_only_sums)
 
     @classmethod
     def from_parameters(cls, version: int, parameters: Mapping[str, str]) -> "Rule":
@@ -422,7 +434,10 @@ class Rule(ABC):
         unquantized = frozenset(model.by_name().keys() - trained)
         if down == SPARSE_DELTA_NAME:
             return SparseModelDeltaCodec(model, SPARSE_DELTA_VALUE_BITS, unquantized)
-        return ModelDeltaCodec(model, MERGED_MODEL_BITS_BY_CODEC[down], unquantized)
+        form = MERGED_MODEL_STEPS_BY_CODEC[down]
+        if form.is_curved:
+            unquantized |= trained - large_trained_tensor_names(model)
+        return ModelDeltaCodec(model, form.bits, unquantized, form.is_curved)
 
     def update_chunks(self, model: ModelFileSchema, chunks: Iterable[int]) -> set[int]:
         """Determine which chunks of each update are needed to compute some chunks of the merged model.
@@ -560,7 +575,7 @@ class RoundMerge:
         self._heads = [ChunkedTensorReader(inputs.schema, source, 3) for source in inputs.heads]
         self._weights, self._groups = inputs.weights, inputs.groups or [range(len(inputs.updates))]
         self.inputs = replace(inputs, weights=rule.wire.merged_weights(inputs.weights, self._groups))
-        """The round's inputs. With secure aggregation, its `weights` has one capped total per masking group."""
+        """The round's inputs. With secure aggregation, its `weights` has one total per masking group."""
         require_ieee_arithmetic()
         with np.errstate(all="ignore"):
             self.first_pass = rule.look(self)

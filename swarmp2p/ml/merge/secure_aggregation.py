@@ -1,44 +1,30 @@
 """Secure aggregation by pairwise masking (docs/reference/protocol.md, section 11).
 
-Each masked update looks like noise, and only the sum of the updates reveals anything.
+Each masked update looks like noise, and only the sum of the updates reveals anything. This module has the masks and the
+interface of the codecs. `masked_grid` turns a model's changes into the integers that are masked, and `masked_range` does
+that for sums that have a known range.
 """
 
 import hashlib
-import math
+from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from pathlib import Path
-from typing import IO
+from typing import NamedTuple
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from swarmp2p.common.files import open_atomic_write
-from swarmp2p.core.errors import ConfigError, InvalidUpdate
-from swarmp2p.core.tensor_schema import ModelFileSchema, canonical_model_file_schema
+from swarmp2p.core.errors import InvalidUpdate
 from swarmp2p.core.types import Address, Digest, abi_word
 from swarmp2p.ml.merge.chunk_layout import (
-    TENSOR_ELEMENTS_PER_BATCH,
-    ChunkedTensorReader,
-    MemoryMappedModelFile,
     TensorElementRange,
-    iter_tensor_element_batches,
+    TensorElementReader,
     read_in_compute_dtype,
-    tensors_by_name,
 )
 from swarmp2p.ml.merge.codecs import Wire
 from swarmp2p.ml.merge.floats import FLOATS, LIMITS, TensorElementArray, as_compute_dtype, narrow
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
-from swarmp2p.ml.tabular.scaling import is_scaler_tensor
-
-MAX_FIXED_POINT_SUM = 2**30
-"""The largest total that all members together may add to an element.
-
-It is half of the int32 range, so that a corrupted sum can be detected.
-"""
-INTEGER_TENSOR_DELTA_CLIP_RANGE = 2.0**20
-"""The largest distance from the head that a masked update can encode for an integer element."""
 
 
 class CorruptedMaskedSumError(InvalidUpdate):
@@ -53,93 +39,6 @@ class CorruptedMaskedSumError(InvalidUpdate):
             "Secure aggregation produced an invalid sum, so at least one member's masked update does not follow the protocol."
         )
         self.group = group
-
-
-class MaskedCodec(Wire):
-    """The `masked` update codec, which implements secure aggregation with one masked int32 per element.
-
-    Each element is e = rint(clip(x - h, ±range) w / top · 2^30 / (range n)) + masks, modulo 2^32. Here x is the trained
-    value, h its value in the latest merged model, w the update's weight, top the cap on weights, and n the number of
-    members that mask together. Their masks cancel, so the sum of their updates gives the weighted mean, which the merge
-    rule sees as a single update.
-
-    There is no error feedback, so whatever clipping and rounding remove is lost. The range is 2^20 for integers and 1
-    for bools, and their means are rounded.
-    """
-
-    name = "masked"
-    heads = 1
-    keep = 2
-    masked = True
-
-    def __init__(self, clip_range: float = 1.0, weight_cap: int = 1, group: int = 1) -> None:
-        self.clip_range = clip_range
-        self.weight_cap = weight_cap
-        self.group = group
-
-    def schema(self, weights: ModelFileSchema) -> ModelFileSchema:
-        return _masked_update_schema(weights)
-
-    def merged_weights(self, weights: Sequence[int], groups: Sequence[Sequence[int]]) -> Sequence[int]:
-        return [sum(min(weights[index], self.weight_cap) for index in group) for group in groups]
-
-    def read_all(
-        self,
-        updates: Sequence[ChunkedTensorReader],
-        parts: Sequence[TensorElementRange],
-        head: ChunkedTensorReader | None,
-        weights: Sequence[int],
-        groups: Sequence[Sequence[int]],
-    ) -> list[TensorElementArray]:
-        """Sum each group of updates that were masked together, so that their masks cancel, and return each group's
-        weighted mean.
-
-        Raises:
-            CorruptedMaskedSumError: An update was not masked as agreed, or exceeds the clipping range.
-        """
-        assert head is not None
-        dtype, head_values, merged = parts[0].tensor.dtype, head.read(parts), list[TensorElementArray]()
-        for group_index, (group, group_weight) in enumerate(
-            zip(groups, self.merged_weights(weights, groups), strict=True)
-        ):
-            total = np.zeros(head_values.size, np.uint32)
-            for index in group:
-                np.add(total, updates[index].read(parts), out=total)
-            sums = total.view(np.int32)
-            if max(int(sums.max()), -int(sums.min())) > MAX_FIXED_POINT_SUM + len(group):
-                raise CorruptedMaskedSumError(group_index)
-            delta = sums.astype(np.float64) * (
-                self.clip_range_for(dtype) * len(group) * self.weight_cap / (MAX_FIXED_POINT_SUM * group_weight)
-            )
-            merged.append(_add_delta_to_global_model(dtype, head_values, delta))
-        return merged
-
-    def clip_range_for(self, dtype: str) -> float:
-        """Return the largest change from the latest merged model that a masked update can encode for an element of
-        `dtype`.
-        """
-        return self.clip_range if dtype in FLOATS else 1 if dtype == "BOOL" else INTEGER_TENSOR_DELTA_CLIP_RANGE
-
-
-def _add_delta_to_global_model(
-    dtype: str, head_values: TensorElementArray, delta: TensorElementArray
-) -> TensorElementArray:
-    """Return the global model's elements `head_values` plus `delta`, rounded to the stored dtype."""
-    if dtype in FLOATS:
-        values = as_compute_dtype(dtype, head_values).astype(np.float64) + delta
-        np.clip(values, -LIMITS[dtype], LIMITS[dtype], out=values)
-        merged = np.empty(head_values.size, MEAN_KERNELS_BY_DTYPE[dtype][0])
-        narrow(dtype, values.astype(FLOATS[dtype]), merged)
-        return merged
-    if dtype == "BOOL":
-        flags: TensorElementArray = ((head_values != 0) + delta > 0.5).astype(np.uint8)
-        return flags
-    return (head_values.astype(np.int64) + np.rint(delta).astype(np.int64)).astype(head_values.dtype)
-
-
-@lru_cache(maxsize=8)
-def _masked_update_schema(weights: ModelFileSchema) -> ModelFileSchema:
-    return canonical_model_file_schema((tensor.name, "U32", tensor.shape) for tensor in weights.tensors)
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,119 +64,98 @@ def derive_pairwise_mask_seed(
     return hashlib.sha256(b"".join([b"swarmp2p pair", *shared, salt, abi_word(round_), head, members])).digest()
 
 
-def write_masked_update(
-    codec: MaskedCodec,
-    weights: IO[bytes],
-    head: Path,
-    schemas: tuple[ModelFileSchema, ModelFileSchema],
-    out: Path,
-    contribution: "MemberMaskingParameters",
-) -> int:
-    """Write a model update that is masked for secure aggregation, atomically and with only one batch of elements in
-    memory.
-
-    Args:
-        codec: The codec, with its clipping range and weight cap.
-        weights: The open file of the trained weights.
-        head: The model from which the weights were trained.
-        schemas: The schemas of the weights and of the model.
-        out: The file to write.
-        contribution: This member's weight, group size and masks.
-
-    Returns:
-        The number of floats that were clipped because they moved further from `head` than the codec's range.
-
-    Raises:
-        ConfigError: If the statistics of a feature scaler would be clipped.
-    """
-    weights_schema, model = schemas
-    update, masks = codec.schema(weights_schema), [_AesMaskKeystream(mask) for mask in contribution.masks]
-    trained, clipped = MemoryMappedModelFile(weights_schema, weights), 0
-    fraction = min(contribution.weight, codec.weight_cap) / codec.weight_cap / contribution.members
-    with head.open("rb") as head_file, open_atomic_write(out, flush=False) as file:
-        head_reader = MemoryMappedModelFile(model, head_file)
-        require_unclipped_scalers(codec, trained, head_reader)
-        file.write(update.head)
-        for mask in masks:
-            mask.skip(len(update.head))
-        for batch in iter_tensor_element_batches(update):
-            part = TensorElementRange(tensors_by_name(weights_schema)[batch.tensor.name], batch.first, batch.count)
-            delta = _delta_from_global_model(part, trained, head_reader)
-            if part.tensor.dtype in FLOATS:
-                clipped += int(np.count_nonzero(np.abs(delta) > codec.clip_range))
-            encoded = _to_fixed_point(delta, codec.clip_range_for(part.tensor.dtype), fraction)
-            for mask in masks:
-                mask.add_to(encoded)
-            file.write(encoded.data)
-    return clipped
-
-
-def require_unclipped_scalers(codec: MaskedCodec, trained: MemoryMappedModelFile, head: MemoryMappedModelFile) -> None:
-    """Raise `ConfigError` if masking would clip a feature scaler's statistics, which no later round would correct."""
-    shared = tensors_by_name(head.schema)
-    for name, tensor in tensors_by_name(trained.schema).items():
-        if tensor.dtype in FLOATS and is_scaler_tensor(name, shared) and (count := math.prod(tensor.shape)):
-            changes = np.abs(_delta_from_global_model(TensorElementRange(tensor, 0, count), trained, head))
-            if changes.max() > codec.clip_range:
-                raise ConfigError(
-                    f"Secure aggregation would clip the statistics of the scaled column {changes.argmax()} (from 0) in "
-                    f"the tensor {name}. They differ by {changes.max():.3g} from the swarm's model, but `range` is "
-                    f"{codec.clip_range:g}.",
-                    "Check the column's unit. If it is right, create the swarm with a larger `range`, or at a site that "
-                    "has typical values in this column, or let the script divide the column by a typical value.",
-                )
-
-
-@dataclass(frozen=True, slots=True)
-class MemberMaskingParameters:
-    """This member's parameters for secure aggregation: its update's weight, the number of members in the sum, and its
-    pairwise masks.
-
-    `masks` normally has one mask for every other member. If it is empty, the update holds the fixed-point values
-    unmasked.
-    """
+class Declaration(NamedTuple):
+    """What a member publishes when it joins a masked round."""
 
     weight: int
-    members: int
-    masks: Sequence[PairwiseMask] = ()
+    exponent: int | None = None
+    """The power of two that bounds the changes of its large tensors, or None if the codec needs no bound."""
 
 
-def _delta_from_global_model(
-    part: TensorElementRange, weights: MemoryMappedModelFile, head: MemoryMappedModelFile
+class MaskedCodec(Wire):
+    """The base class of the codecs that mask updates. A merge rule sees each group's weighted mean as one update."""
+
+    heads = 1
+    masked = True
+
+    @abstractmethod
+    def declare(self, weight: int, trained: TensorElementReader, head: TensorElementReader) -> Declaration:
+        """Return what a member joins a round with, whose weights `trained` descend from the model `head`.
+
+        Raises:
+            InvalidUpdate: The codec cannot represent a change.
+        """
+
+    def weigh(self, own: Declaration, group: Sequence[Declaration]) -> int:
+        """Return the weight of a member's masked update. `group` includes that member."""
+        return own.weight
+
+    def bind(self, group: Sequence[Declaration]) -> bytes:
+        """Return what the masks must depend on, besides the group's addresses and keys."""
+        return b""
+
+    @abstractmethod
+    def write(
+        self,
+        trained: TensorElementReader,
+        head: TensorElementReader,
+        out: Path,
+        own: Declaration,
+        group: Sequence[Declaration],
+        masks: Sequence[PairwiseMask] = (),
+    ) -> None:
+        """Write a member's update atomically, with only one batch of elements in memory.
+
+        Args:
+            trained: The member's weights.
+            head: The model from which they were trained.
+            out: The file to write.
+            own: The member's declaration.
+            group: The declarations of all who mask together, including `own`.
+            masks: One mask for each other member of the group. A simulation omits them, because they cancel.
+        """
+
+
+def read_changes(
+    part: TensorElementRange, trained: TensorElementReader, head: TensorElementReader
 ) -> TensorElementArray:
-    """Return the trained `weights` minus the global model `head` for the tensor range `part`, in float64."""
+    """Return a new float64 array with the elements `part` of the weights `trained`, minus those of `head`."""
     if part.tensor.dtype in FLOATS:
-        difference = read_in_compute_dtype(part, weights).astype(np.float64)
+        difference = read_in_compute_dtype(part, trained).astype(np.float64)
         return np.subtract(difference, read_in_compute_dtype(part, head), out=difference)
-    stored = [file.read(part) for file in (weights, head)]
+    stored = [file.read(part) for file in (trained, head)]
     if part.tensor.dtype == "BOOL":
         stored = [values != 0 for values in stored]
-    trained, head_values = (values.astype(np.int64) for values in stored)
-    return np.subtract(trained, head_values).astype(np.float64)
+    new, old = (values.astype(np.int64) for values in stored)
+    return np.subtract(new, old).astype(np.float64)
 
 
-def _to_fixed_point(difference: TensorElementArray, clip_range: float, fraction: float) -> TensorElementArray:
-    np.clip(difference, -clip_range, clip_range, out=difference)
-    np.multiply(difference, fraction * (MAX_FIXED_POINT_SUM / clip_range), out=difference)
-    np.rint(difference, out=difference)
-    return difference.astype(np.int32).view(np.uint32)
+def add_changes(dtype: str, head_values: TensorElementArray, delta: TensorElementArray) -> TensorElementArray:
+    """Return the head's elements `head_values` plus `delta`, rounded to the stored dtype."""
+    if dtype in FLOATS:
+        values = as_compute_dtype(dtype, head_values).astype(np.float64) + delta
+        np.clip(values, -LIMITS[dtype], LIMITS[dtype], out=values)
+        merged = np.empty(head_values.size, MEAN_KERNELS_BY_DTYPE[dtype][0])
+        narrow(dtype, values.astype(FLOATS[dtype]), merged)
+        return merged
+    if dtype == "BOOL":
+        flags: TensorElementArray = ((head_values != 0) + delta > 0.5).astype(np.uint8)
+        return flags
+    return (head_values.astype(np.int64) + np.rint(delta).astype(np.int64)).astype(head_values.dtype)
 
 
-class _AesMaskKeystream:
-    """The pseudorandom values of a mask: the AES-128 counter-mode keystream, starting at the update's first byte."""
+class MaskStream:
+    """The values of a pairwise mask, which are the AES-128 keystream in counter mode."""
 
     def __init__(self, mask: PairwiseMask) -> None:
         self._add = np.add if mask.adds else np.subtract
         self._cipher = Cipher(algorithms.AES(mask.seed[:16]), modes.CTR(bytes(16))).encryptor()
-        self._zeros = bytes(4 * TENSOR_ELEMENTS_PER_BATCH)
-        self._out = bytearray(4 * TENSOR_ELEMENTS_PER_BATCH + 15)
 
     def skip(self, size: int) -> None:
-        """Advance the keystream past `size` bytes that are not masked."""
+        """Advance the keystream by `size` bytes."""
         self._cipher.update(bytes(size))
 
     def add_to(self, elements: TensorElementArray) -> None:
-        """Add or subtract the next mask values to or from `elements` in place, modulo 2^32."""
-        size = elements.nbytes
-        self._cipher.update_into(memoryview(self._zeros)[:size], self._out)
-        self._add(elements, np.frombuffer(self._out, "<u4", elements.size), out=elements)
+        """Add or subtract the next values in place. `elements` are unsigned integers, whose sums wrap around."""
+        values = np.frombuffer(self._cipher.update(bytes(elements.nbytes)), elements.dtype)
+        self._add(elements, values, out=elements)

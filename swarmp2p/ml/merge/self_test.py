@@ -82,6 +82,7 @@ EXPECTED_DIGESTS_WITH_NON_TRAINABLES: dict[str, str] = {
     "weighted_mean/1;down=int4;wire=sparse": "5dea76f3f4b11d7feb2be13a25a5aa34",
     "weighted_mean/1;down=int4;wire=int4.2": "6f28d6208e9cb0cc1629c7396a379eb8",
     "weighted_mean/1;down=int8;wire=int8.3": "b2dd47b95ff83ad2e50f09cced322e78",
+    "weighted_mean/1;down=int8.2;wire=int8.4": "7bba0935a542e774a159d24780918162",
     "weighted_mean/1;wire=sparse.2": "70c41b6596901287cd40ae7b351cc225",
     "weighted_mean/1;down=sparse;wire=topk": "d0a0cff9aafe45dd0072930971684420",
     "flower_fedadam/1;beta1=0.9;beta2=0.9999999999;rate=0.01;tau=0.001": "96825ba9bdccd34255099510a2cb471f",
@@ -91,6 +92,8 @@ EXPECTED_DIGESTS_WITH_NON_TRAINABLES: dict[str, str] = {
 
 In their test models, the float32 and bfloat16 tensors are trainable.
 """
+_LARGE_MATRIX_ROWS = 4
+"""The rows that a test matrix needs for a codec that leaves small tensors exact."""
 _FLOAT_BIT_LAYOUTS = {"F64": (52, 0x7FF), "F32": (23, 0xFF), "F16": (10, 0x1F), "BF16": (7, 0xFF)}
 """The number of fraction bits and the exponent mask of each float dtype."""
 
@@ -155,8 +158,9 @@ def hash_test_merge_output(rule_id: str) -> str:
     """
     rule = rule_from_id(rule_id)
     matrix_dtypes = ("F32", "BF16") if rule_id in EXPECTED_DIGESTS_WITH_NON_TRAINABLES else ()
+    rows = _LARGE_MATRIX_ROWS if rule.parameters["down"] == "int8.2" else 1
     shapes = {
-        dtype: (1, RANDOM_INPUT_ELEMENT_COUNT) if dtype in matrix_dtypes else (RANDOM_INPUT_ELEMENT_COUNT,)
+        dtype: (rows, RANDOM_INPUT_ELEMENT_COUNT) if dtype in matrix_dtypes else (RANDOM_INPUT_ELEMENT_COUNT,)
         for dtype in MEAN_KERNELS_BY_DTYPE
     }
     model = rule.model_schema(canonical_model_file_schema((dtype, dtype, shape) for dtype, shape in shapes.items()))
@@ -177,7 +181,8 @@ def _make_random_model_file(schema: ModelFileSchema, position: int) -> bytes:
     """Return a model file filled with noise. Auxiliary tensors of a rule or codec get only non-negative values."""
     parts = [schema.head]
     for tensor in schema.tensors:
-        data = bytearray(generate_random_test_elements(tensor.dtype, position))[: tensor.stop - tensor.start]
+        data = bytearray(generate_random_test_elements(tensor.dtype, position) * _LARGE_MATRIX_ROWS)
+        del data[tensor.stop - tensor.start :]
         if ":" in tensor.name:
             item_size = ITEM_SIZE_BY_DTYPE[tensor.dtype]
             data[item_size - 1 :: item_size] = bytes(byte & 0x7F for byte in data[item_size - 1 :: item_size])

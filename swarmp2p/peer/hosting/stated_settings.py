@@ -13,6 +13,7 @@ from swarmp2p.control.terms.timeouts import derive_timeouts
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
+from swarmp2p.ml.merge.registry import find_current_spelling
 
 _TERMS = (
     "name",
@@ -69,6 +70,8 @@ def inherit_settings(draft: Draft, source: Manifest, roster: Roster, trainers: i
         inherited = _infer_stated_settings(source, draft.value("members", members))
     else:
         inherited = Draft(_decode(fact.by_adapter, Layer.ADAPTER) | _decode(fact.by_user, Layer.STORED))
+    if (rule := inherited.value("rule")) and (current := find_current_spelling(rule)):
+        inherited = inherited.with_stored(replace(source, rule=current), "rule")
     if members > max(source.initial_members, inherited.value("members", 0)):
         inherited = inherited.with_stored(replace(source, initial_members=members), "members")
     # The limit may have been raised since, and a file's text is known only by its CID.

@@ -22,8 +22,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.ml.auto_method.model_files import add_method_tensors, match_recipe_version
 from swarmp2p.ml.extra_state import add_state_tensors, find_state_tensors
-from swarmp2p.ml.merge.codec_choice import codec_of_rule
-from swarmp2p.ml.merge.registry import legacy_rules_for_unversioned_id
+from swarmp2p.ml.merge.codec_choice import codec_of_rule, describes_stored_rule
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.hosting.keywords import DraftWithDefaults
 from swarmp2p.peer.hosting.node_settings import NodeSettings
@@ -151,7 +150,7 @@ class SwarmDraft:
         if not compared:
             return
         draft = self.build(stored.founders[0], stored)
-        if stored.rule in legacy_rules_for_unversioned_id(draft.rule):
+        if describes_stored_rule(draft.rule, stored.rule):
             draft = replace(draft, rule=stored.rule)
         is_later_part = origin is not None and origin.earlier_merges and stored.max_rounds < UNLIMITED_ROUNDS
         if self.rounds and (self.rounds > stored.max_rounds or is_later_part):

@@ -3,7 +3,6 @@
 The trained weights are held back as a draft until the masking group is known, so no one sees them unmasked.
 """
 
-import logging
 import os
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
@@ -15,7 +14,6 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 
 from swarmp2p.common.identity import public_keys_by_address
 from swarmp2p.common.locks import exclude_descriptor_from_forks
-from swarmp2p.control.terms.manifest_schema import hides_only_sums
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import MaskDraft
 from swarmp2p.core.chain_view import View
@@ -29,19 +27,14 @@ from swarmp2p.core.mask_groups import (
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.ml.disclosure.exposure import ROLL_TENSOR
-from swarmp2p.ml.merge.secure_aggregation import (
-    MaskedCodec,
-    MemberMaskingParameters,
-    PairwiseMask,
-    derive_pairwise_mask_seed,
-    write_masked_update,
-)
+from swarmp2p.ml.merge.chunk_layout import MemoryMappedModelFile
+from swarmp2p.ml.merge.masked_grid import MIN_EXPONENT
+from swarmp2p.ml.merge.secure_aggregation import Declaration, MaskedCodec, PairwiseMask, derive_pairwise_mask_seed
+from swarmp2p.ml.merge.tensors import memory_map_model_file
 from swarmp2p.peer.chain.chain_watcher import verified_member_owners
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.masking_partners import keep_masking_partners, read_masking_partners
 from swarmp2p.peer.state.model_files import ScratchFiles
-
-_log = logging.getLogger(__name__)
 
 FALLBACK_X25519_SHARED_SECRET = bytes(32)
 """The substitute for the X25519 shared secret with an invalid public key. That key's owner corrupts the round."""
@@ -70,8 +63,6 @@ class SecureAggregationMasker:
         self._announce = announce
         self._held_draft: _UpdateAwaitingMasking | None = None
         self._public_keys: dict[Address, bytes] = {}
-        # With this rule, the learner weights its sums itself, and the declared weight only reports its part.
-        self._caps_weight = not hides_only_sums(context.rule.id)
 
     async def hold_draft(self, weights: IO[bytes], update: PublishedModelUpdate) -> None:
         """Keep the unnamed file `weights` as the draft: the trained update that awaits masking for secure aggregation.
@@ -81,11 +72,18 @@ class SecureAggregationMasker:
         await trio.lowlevel.checkpoint()
         partners = read_masking_partners(ctx.site.home.path, ctx.manifest.contract, ctx.site.roster.current)
         peer_action_outcomes.record_masking_partners(ctx.store, partners)
+        schema = await ctx.models.weights_schema()
+
+        def declare() -> tuple[Declaration, X25519PrivateKey]:
+            head = memory_map_model_file(ctx.content.path(update.base))
+            declaration = self._codec().declare(update.weight, MemoryMappedModelFile(schema, weights), head)
+            return declaration, draw_declaring_key(declaration.exponent)
+
+        declaration, key = await ctx.run_in_thread(declare)
         file = os.fdopen(os.dup(weights.fileno()), "rb")
         exclude_descriptor_from_forks(file.fileno())
-        key = X25519PrivateKey.generate()
-        weight = min(update.weight, self._codec().weight_cap) if self._caps_weight else update.weight
-        draft = WeightsAwaitingMasking(update.base, key.public_key().public_bytes_raw(), weight, update.trained)
+        public_key = key.public_key().public_bytes_raw()
+        draft = WeightsAwaitingMasking(update.base, public_key, declaration.weight, update.trained)
         self.discard_draft()
         self._held_draft = _UpdateAwaitingMasking(draft, key, file)
         self._ctx.record_outcome(peer_action_outcomes.record_unmasked_trained_weights, self._ctx.store, draft)
@@ -126,34 +124,29 @@ class SecureAggregationMasker:
             return
         if roster != masking_group_public_keys(ctx.view, ctx.config, ctx.store.me):
             return  # The step's hook must see the group with which the update is masked.
-        weight = held.draft.weight
-        if self._caps_weight:
-            weight = min(weight, total_weight_of_other_members(ctx.view, roster, ctx.store.me))
+        codec = self._codec()
+        declarations = read_declarations(ctx.view, roster)
+        own = require_own_declaration(ctx.view, ctx.store.me, declarations, held.draft)
+        group = [*declarations.values()]
+        weight = codec.weigh(own, group)
         ctx.report_step("mask", action.round)
         self._held_draft = None  # Give up the draft before the first byte is written.
 
         def write_update(path: Path) -> PublishedModelUpdate:
             masks = [
-                self._pair_mask(held, partner, roster, public_keys, (salt, action.round, head))
+                self._pair_mask(held, partner, roster, public_keys, codec.bind(group), (salt, action.round, head))
                 for partner in roster
                 if partner != me
             ]
-            share = MemberMaskingParameters(weight, len(roster), masks)
-            clipped = write_masked_update(self._codec(), held.weights, ctx.content.path(head), schemas, path, share)
-            if clipped:
-                _log.warning(
-                    "Clipped the updates of %d model weights to fit the value range of secure aggregation (set "
-                    "by range = %g in the aggregation rule)",
-                    clipped,
-                    clip_range,
-                )
+            trained = MemoryMappedModelFile(schema, held.weights)
+            codec.write(trained, memory_map_model_file(ctx.content.path(head)), path, own, group, masks)
             stored = ctx.content.put_unflushed(path)
             update = PublishedModelUpdate(head, stored.digest, weight, held.draft.trained, action.round)
             ctx.site.home.journal.set_update(update)  # This lets the update be submitted and served after a restart.
             return update
 
-        me, clip_range = ctx.store.me, self._codec().clip_range
-        schemas = await ctx.models.weights_schema(), await ctx.models.schema()
+        me = ctx.store.me
+        schema = await ctx.models.weights_schema()
         try:
             with ScratchFiles(ctx.content.scratch) as scratch:
                 async with ctx.files.own_update_lock:
@@ -187,24 +180,56 @@ class SecureAggregationMasker:
         other: Address,
         roster: Mapping[Address, Digest],
         public_keys: Mapping[Address, bytes],
+        bound: bytes,
         round_identity: tuple[Digest, int, Digest],
     ) -> PairwiseMask:
         try:
             ephemeral_secret = held.key.exchange(X25519PublicKey.from_public_bytes(roster[other]))
         except ValueError:
             ephemeral_secret = FALLBACK_X25519_SHARED_SECRET
-        secrets = self._ctx.site.key.exchange(public_keys[other]), ephemeral_secret
+        secrets = self._ctx.site.key.exchange(public_keys[other]), ephemeral_secret, bound
         return PairwiseMask(
             derive_pairwise_mask_seed(secrets, *round_identity, roster.items()), self._ctx.store.me < other
         )
 
 
-def total_weight_of_other_members(view: View, roster: Mapping[Address, Digest], me: Address) -> int:
-    """Return the total aggregation weight of the other members of a secure aggregation group (`roster`).
+def draw_declaring_key(exponent: int | None) -> X25519PrivateKey:
+    """Draw keys until the first byte of a public key states `exponent`, which takes 256 draws on average.
 
-    This caps a member's own weight. With more, its update would dominate the merge, which would then expose it.
+    The contract stores that key, and the masks depend on it, so the exponent needs no message of its own.
     """
-    return sum(member.weight for member in view.members if member.address in roster and member.address != me)
+    while True:
+        key = X25519PrivateKey.generate()
+        if exponent in (None, read_exponent(key.public_key().public_bytes_raw())):
+            return key
+
+
+def read_exponent(public_key: bytes) -> int:
+    return public_key[0] + MIN_EXPONENT
+
+
+def read_declarations(view: View, roster: Mapping[Address, Digest]) -> dict[Address, Declaration]:
+    """Return what the members of a secure aggregation group (`roster`) have joined the round with, in its order."""
+    weights = {member.address: member.weight for member in view.members}
+    return {address: Declaration(weights[address], read_exponent(key)) for address, key in roster.items()}
+
+
+def require_own_declaration(
+    view: View, me: Address, declarations: Mapping[Address, Declaration], draft: WeightsAwaitingMasking
+) -> Declaration:
+    """Return this member's declaration, or raise `SwarmError` if the chain shows another weight than it has sent.
+
+    A blockchain node that could choose the weights could make the sum equal to one member's update.
+    """
+    member = view.member(me)
+    own = declarations[me]
+    if member is None or own.weight != min(draft.weight, member.max_weight):
+        raise SwarmError(
+            f"Refusing to take part in this round's secure aggregation, because the blockchain shows the weight "
+            f"{own.weight} for this member, which has joined with {draft.weight}.",
+            "If this happens again, run `swarmp2p audit` with an independent blockchain node.",
+        )
+    return own
 
 
 def require_enough_owners_in_masking_group(

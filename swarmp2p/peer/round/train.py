@@ -265,7 +265,8 @@ class LocalUpdateTrainer:
                 await self._publish(written, update)
             else:
                 await trio.to_thread.run_sync(self._line.personal_weights.commit)
-                await self._masking.hold_draft(written, update)
+                with self._discard_if_invalid(base):
+                    await self._masking.hold_draft(written, update)
                 ctx.site.learner.state.on_batches_consumed()
 
     async def _release(self, held: HeldUpdate, writer: UpdateWriter, scratch: ScratchFiles) -> WrittenUpdate:

@@ -53,6 +53,7 @@ from swarmp2p.studies.documents import (
 )
 from swarmp2p.studies.site import DEFAULT_DATASET
 from swarmp2p.studies.store import DocumentStore
+from swarmp2p.studies.terms import spell_planned_rule
 
 ALL_SITES = "all"
 MODEL_SIZE_ALLOWANCE = 4
@@ -222,7 +223,9 @@ def _load_terms(folder: ProjectDir, site_count: int) -> Manifest:
             f"The aggregation rule {rule.id} needs at least {rule.min_updates} updates per round.",
             f"Raise `min_updates` under [rounds] in {DRAFT_MANIFEST_FILE}, or choose another rule.",
         )
-    return replace(draft, rule=rule.id, apply=parse_model_adoption_rule(draft.apply, complete=False).id)
+    return replace(
+        draft, rule=spell_planned_rule(draft.rule), apply=parse_model_adoption_rule(draft.apply, complete=False).id
+    )
 
 
 def warn_of_unproposed_settings(folder: ProjectDir, site_count: int) -> None:

@@ -2,18 +2,19 @@
 
 import math
 import struct
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
-from itertools import groupby
+from itertools import groupby, pairwise
 
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.rule import Rule
 from tests.ml.merge.reference import decode, encode, nearest
 
-BITS = {"int8": 8, "int8.2": 8, "int8.3": 8, "int4": 4, "int4.2": 4}
+BITS = {"int8": 8, "int8.2": 8, "int8.3": 8, "int8.4": 8, "int4": 4, "int4.2": 4}
 BLOCK = dict.fromkeys(BITS, 256) | {"sparse": 1024, "sparse.2": 1024, "topk": 4096}
 """Elements that share a scale, by wire."""
-IN_SECTIONS = ("int8.3", "int4.2", "sparse.2", "topk")
+IN_SECTIONS = ("int8.3", "int8.4", "int4.2", "sparse.2", "topk")
 LIMIT = 10**36
 
 
@@ -21,7 +22,13 @@ def multiples_in(wire: str, stored: bytes, count: int) -> Sequence[Fraction | in
     """Decode each element of an update as a multiple of its scale."""
     if wire == "topk":
         return top_k_in(stored, count)
+    if wire == "int8.4":
+        return [_fourth_power(step) for step in steps_in(stored, 8, count)]
     return steps_in(stored, BITS[wire], count) if wire in BITS else sparse_in(stored, count)
+
+
+def _fourth_power(step: int) -> Fraction:
+    return nearest(Fraction(step**3 * abs(step)), "F32")
 
 
 def sparse_in(stored: bytes, count: int) -> list[Fraction]:
@@ -66,6 +73,8 @@ def as_steps(
     def kind(name: str) -> str:
         tensor = model.by_name()[name]
         trained = ":" not in name and (flat or len(tensor.shape) > 1)
+        if down == "int8.2" and math.prod(tensor.shape) < 4096:
+            return ""
         return tensor.dtype if trained and tensor.dtype in ("F32", "F64") else ""
 
     made = dict(merged)
@@ -80,7 +89,10 @@ def as_steps(
             continue
         for at in range(0, len(new), 256):
             block = new[at : at + 256], old[at : at + 256]
-            stepped += _sparse_block(dtype, *block) if down == "sparse" else _block(dtype, *block, BITS[down])
+            if down == "int8.2":
+                stepped += _curved_block(dtype, *block)
+            else:
+                stepped += _sparse_block(dtype, *block) if down == "sparse" else _block(dtype, *block, BITS[down])
         for name in some:
             count = len(merged[name]) // (8 if dtype == "F64" else 4)
             made[name], stepped = encode(dtype, stepped[:count]), stepped[count:]
@@ -120,4 +132,22 @@ def _block(dtype: str, new: Sequence[Fraction], old: Sequence[Fraction], bits: i
         step = round(nearest(difference / Fraction(rounded), "F32")) if rounded else 0
         moved = nearest(max(-most, min(most, step)) * Fraction(rounded), "F32")
         made.append(max(Fraction(-LIMIT), min(Fraction(LIMIT), nearest(h + moved, dtype))))
+    return made
+
+
+def _curved_block(dtype: str, new: Sequence[Fraction], old: Sequence[Fraction]) -> list[Fraction]:
+    """Round a block as docs/reference/protocol.md describes for `down=int8.2`."""
+    differences = [nearest(nearest(x - h, dtype), "F32") for x, h in zip(new, old, strict=True)]
+    least = nearest(max(map(abs, differences)) / nearest(Fraction(255, 2) ** 4, "F32"), "F32")
+    scale = Fraction(1, 2**123)
+    while scale <= least:
+        scale *= 16
+    powers = [_fourth_power(step) for step in range(128)]
+    bounds = [nearest(low + high, "F32") / 2 for low, high in pairwise(powers)]
+    made = []
+    for h, difference in zip(old, differences, strict=True):
+        moved = powers[bisect_left(bounds, abs(difference) / scale)] * scale
+        made.append(
+            max(Fraction(-LIMIT), min(Fraction(LIMIT), nearest(h + (moved if difference > 0 else -moved), dtype)))
+        )
     return made

@@ -351,7 +351,8 @@ def _expected_tensor(
     trained = len(model.by_name()[name].shape) > 1 or all(len(tensor.shape) < 2 for tensor in model.tensors)
     sent = f"{name}@0" if wire in IN_SECTIONS else name  # these models have one section
     data = [tensor_bytes(update, file, sent) for file in files]
-    if dtype in FORMATS and (wire == "int8" or (wire in BLOCK and trained)):
+    is_exact = wire == "int8.4" and math.prod(model.by_name()[name].shape) < 4096
+    if dtype in FORMATS and (wire == "int8" or (wire in BLOCK and trained and not is_exact)):
         scales = [tensor_bytes(update, file, f"{sent}:scale") for file in files]
         base = tensor_bytes(model, heads[0], name)
         data = [step_values(dtype, wire, steps, scale, base) for steps, scale in zip(data, scales, strict=True)]

@@ -114,6 +114,9 @@ def vectors() -> dict[str, Any]:
     for name in BUILTIN_RULES:
         if name not in FIRST:
             cases += _plain(name, 100 * len(cases))
+    for text, dtype in (("weighted_mean/1;down=int8.2;wire=int8.4", "F32"), ("weighted_mean/1;wire=int8.4", "BF16")):
+        shapes, seed = {"b": [3], "w": [2, 2049], "x": [1, 5]}, 100 * len(cases)
+        cases.append(_case(rule_from_draft(text), "one large tensor", dtype, [1, 2], [seed, seed + 10], shapes=shapes))
     return {
         "about": "Merge rules of docs/reference/protocol.md, section 8. Models have one tensor w of `count` "
         "elements, or those of "

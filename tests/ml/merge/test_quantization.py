@@ -10,7 +10,14 @@ import pytest
 from swarmp2p.core.tensor_schema import canonical_model_file_schema
 from swarmp2p.ml.merge import quantization
 from swarmp2p.ml.merge.floats import LIMITS, TensorElementArray
-from swarmp2p.ml.merge.quantization import add_quantized_delta, quantize_delta
+from swarmp2p.ml.merge.quantization import (
+    CURVED_STEPS,
+    INT4_STEPS,
+    INT8_STEPS,
+    StepFormat,
+    add_quantized_delta,
+    quantize_delta,
+)
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import write_weights
 from tests.ml.merge.files import merge_file
@@ -34,37 +41,38 @@ def differences() -> Iterator[TensorElementArray]:
         yield np.zeros(size, np.float32)
 
 
-def encode(difference: TensorElementArray, bits: int, coarse: bool) -> list[bytes]:
+def encode(difference: TensorElementArray, form: StepFormat, coarse: bool) -> list[bytes]:
     with np.errstate(all="ignore"):
-        return [each.tobytes() for each in quantize_delta(difference, np.zeros_like(difference), bits, coarse=coarse)]
+        return [each.tobytes() for each in quantize_delta(difference, np.zeros_like(difference), form, coarse=coarse)]
 
 
 @pytest.mark.parametrize("coarse", [False, True])
-@pytest.mark.parametrize("bits", [4, 8])
+@pytest.mark.parametrize("form", [INT4_STEPS, INT8_STEPS, CURVED_STEPS])
 def test_compiled_quantization_matches_numpy(
-    compiled: ModuleType, bits: int, coarse: bool, monkeypatch: pytest.MonkeyPatch
+    compiled: ModuleType, form: StepFormat, coarse: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fast = [encode(difference, bits, coarse) for difference in differences()]
+    fast = [encode(difference, form, coarse) for difference in differences()]
     monkeypatch.setattr(quantization, "_steps", None)
-    assert [encode(difference, bits, coarse) for difference in differences()] == fast
+    assert [encode(difference, form, coarse) for difference in differences()] == fast
 
 
 @pytest.mark.parametrize("dtype", ["F32", "F16"])
-@pytest.mark.parametrize("bits", [4, 8])
+@pytest.mark.parametrize("form", [INT4_STEPS, INT8_STEPS, CURVED_STEPS])
 def test_compiled_dequantization_matches_numpy_at_any_offset(
-    compiled: ModuleType, bits: int, dtype: str, monkeypatch: pytest.MonkeyPatch
+    compiled: ModuleType, form: StepFormat, dtype: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     numbers = np.random.default_rng(6)
     for count in SIZES:
         for first in (0, 1, 2, 255, 256, 1023):
-            stored = numbers.integers(0, 256, -(-(first + count) * bits // 8) - first * bits // 8, np.uint8)
+            stored = numbers.integers(0, 256, -(-(first + count) * form.bits // 8) - first * form.bits // 8, np.uint8)
             scales = (numbers.normal(size=-(-(first % 256 + count) // 256)) * LIMITS[dtype] / 9).astype(np.float32)
+            scales /= 127**3 if form.is_curved else 1
             fast = (numbers.normal(size=count) * LIMITS[dtype] / 2).astype(np.float32)
             slow = fast.copy()
-            add_quantized_delta(dtype, fast, stored, scales, bits, first, fast)
+            add_quantized_delta(dtype, fast, stored, scales, form, first, fast)
             with monkeypatch.context() as without:
                 without.setattr(quantization, "_steps", None)
-                add_quantized_delta(dtype, slow, stored, scales, bits, first, slow)
+                add_quantized_delta(dtype, slow, stored, scales, form, first, slow)
             assert fast.tobytes() == slow.tobytes()
             assert np.abs(fast).max() <= LIMITS[dtype]
 
@@ -111,12 +119,12 @@ def test_c_extension_rejects_invalid_buffers(compiled: ModuleType) -> None:
     values, scales, stored = np.zeros(300, np.float32), np.zeros(2, np.float32), np.zeros(150, np.uint8)
     one, out, rates = np.ones(1, np.float32), values.copy(), (0.5,) * 8
     sound = {
-        compiled.nearest: (values, values, values, 4, False, 1.0, stored, scales, out),
-        compiled.mean: (values, (stored,), (scales,), one, 0, 4, 1.0, out),
+        compiled.nearest: (values, values, values, 4, False, False, 1.0, stored, scales, out),
+        compiled.mean: (values, (stored,), (scales,), one, 0, 4, False, 1.0, out),
         compiled.adaptive: (values, (values,), one, values, values, rates, False, 0, out),
     }
     wrong = {
-        compiled.nearest: [(3, 5)],
+        compiled.nearest: [(3, 5), (4, True)],
         compiled.mean: [
             (1, ()),
             (1, (stored[1:],)),

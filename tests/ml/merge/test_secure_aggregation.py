@@ -1,4 +1,4 @@
-"""Masked updates: each looks like noise, and their sum gives the weighted mean."""
+"""Masked updates with a fixed range: each looks like noise, and their sum gives the weighted mean."""
 
 from collections.abc import Sequence
 from fractions import Fraction
@@ -14,13 +14,11 @@ from swarmp2p.ml.merge.registry import rule_from_draft, rule_from_id
 from swarmp2p.ml.merge.rule import RoundInputs
 from swarmp2p.ml.merge.secure_aggregation import (
     CorruptedMaskedSumError,
-    MaskedCodec,
-    MemberMaskingParameters,
+    Declaration,
     PairwiseMask,
     derive_pairwise_mask_seed,
-    write_masked_update,
 )
-from swarmp2p.ml.merge.tensors import read_schema, write_weights
+from swarmp2p.ml.merge.tensors import memory_map_model_file, read_schema, write_weights
 
 MEMBERS = [bytes([number]) * 20 for number in range(1, 5)]
 WEIGHTS = (40, 1, 7000, 300)
@@ -67,13 +65,10 @@ def files(tmp_path: Path) -> list[Path]:
 
 
 def update(files: Sequence[Path], member: int, masked: Sequence[PairwiseMask], members: int = 4) -> Path:
-    schema, out = read_schema(files[0]), files[0].with_name(f"update{member}")
-    wire = rule_from_id(RULE).wire
-    assert isinstance(wire, MaskedCodec)
-    with files[member + 1].open("rb") as weights:
-        write_masked_update(
-            wire, weights, files[0], (schema, schema), out, MemberMaskingParameters(WEIGHTS[member], members, masked)
-        )
+    out = files[0].with_name(f"update{member}")
+    own = Declaration(WEIGHTS[member])
+    trained, head = map(memory_map_model_file, (files[member + 1], files[0]))
+    rule_from_id(RULE).wire.write(trained, head, out, own, [own] * members, masked)
     return out
 
 
@@ -194,3 +189,8 @@ def test_mean_based_rules_accept_masked_updates(name: str) -> None:
 def test_incompatible_masking_settings_are_rejected(draft: str, why: str) -> None:
     with pytest.raises(ConfigError, match=why):
         rule_from_draft(draft)
+
+
+def test_no_member_outweighs_the_rest_of_its_group() -> None:
+    group = [Declaration(weight) for weight in (4000, 500, 300)]
+    assert [rule_from_id(RULE).wire.weigh(own, group) for own in group] == [800, 500, 300]

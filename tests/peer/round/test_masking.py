@@ -1,6 +1,7 @@
 """Swarms whose members mask their updates for each other."""
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,14 +21,17 @@ from swarmp2p.core.contract_events import EnrolCall, NameKeyCall
 from swarmp2p.core.contract_model import ContractModel
 from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.local_state import WeightsAwaitingMasking
 from swarmp2p.core.mask_groups import masking_group_public_keys
 from swarmp2p.core.messages import Invite
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.secure_aggregation import PairwiseMask
 from swarmp2p.peer.round.masking import (
     SecureAggregationMasker,
+    draw_declaring_key,
+    read_declarations,
     require_enough_owners_in_masking_group,
-    total_weight_of_other_members,
+    require_own_declaration,
 )
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, run_all
 from tests.core.builders import CONFIG, address, collecting, member
@@ -208,8 +212,19 @@ async def test_members_with_separate_node_keys_can_mask(tmp_path: Path) -> None:
         assert model.results[model.head_round].included.bit_count() == len(NAMES)
 
 
-def test_total_weight_of_other_members_excludes_the_own_weight() -> None:
-    members = tuple(replace(member(index), weight=weight) for index, weight in enumerate((5000, 500, 300)))
-    view = replace(collecting(), members=members)
-    roster = {each.address: bytes(32) for each in members}
-    assert [total_weight_of_other_members(view, roster, each.address) for each in members] == [800, 5300, 5500]
+@pytest.mark.parametrize("exponent", [-127, 0, 128])
+def test_the_key_with_which_a_member_joins_declares_its_exponent(exponent) -> None:
+    key = draw_declaring_key(exponent).public_key().public_bytes_raw()
+    view = replace(collecting(), members=(replace(member(0), weight=70),))
+    assert read_declarations(view, {member(0).address: key}) == {member(0).address: (70, exponent)}
+
+
+@pytest.mark.parametrize(
+    ("shown", "limit", "is_refused"), [(70, 99, False), (50, 50, False), (1, 99, True), (99, 99, True)]
+)
+def test_a_member_masks_only_with_the_weight_that_it_has_sent(shown, limit, is_refused) -> None:
+    me = replace(member(0), weight=shown, max_weight=limit)
+    view = replace(collecting(), members=(me,))
+    declarations = read_declarations(view, {me.address: bytes(32)})
+    with pytest.raises(SwarmError, match="has joined with 70") if is_refused else nullcontext():
+        require_own_declaration(view, me.address, declarations, WeightsAwaitingMasking(view.head, bytes(32), 70, True))

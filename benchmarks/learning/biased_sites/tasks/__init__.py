@@ -32,6 +32,7 @@ def load_task(name: str, banking77: Path = Path()) -> Task:
         "CNN": partial(classification.cnn, nn.Identity),
         "BatchNorm CNN": partial(classification.cnn, nn.BatchNorm2d),
         "ResNet": classification.resnet,
+        "Whole ResNet-18": classification.whole_resnet,
         "LoRA": partial(classification.lora, banking77),
         "Thumbnails": classification.thumbnails,
         "Leaves": classification.leaves,

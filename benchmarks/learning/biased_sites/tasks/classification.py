@@ -88,6 +88,16 @@ def resnet() -> Task:
     return Task(features, y, make_model, batch_size=8, rounds=9)
 
 
+def whole_resnet() -> Task:
+    """Fine-tune every layer of ResNet-18 until the learning rate has fallen to zero."""
+    import timm
+
+    def make_model() -> nn.Module:
+        return timm.create_model(IMAGE_MODEL, pretrained=True, num_classes=10, in_chans=1)
+
+    return Task(*fashion.load("t10k"), make_model, rates={"momentum": 0.05}, rounds=12, schedule="cosine")
+
+
 class _TextClassifier(nn.Module):
     """The last layers of a text encoder and a new head. The inputs are hidden states, with zeros as padding."""
 
