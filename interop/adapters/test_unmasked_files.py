@@ -45,7 +45,7 @@ async def test_no_weight_file_of_the_script_remains_while_a_member_waits_to_mask
     with closing(TrainingScriptProxyLearner(start, scratch, terms)) as script:
         first = {name: np.array(value) for name, value in read_weights(script.get_weights()).items()}
         assert len([*scratch.rglob("given*")]) == 1
-        rule = "weighted_mean;range=8.0;top=10;wire=masked"
+        rule = "weighted_mean;wire=masked"
         async with (
             open_quick_swarm(first, ["a", "b", "c"], rounds=2, folder=tmp_path / "homes", rule=rule) as swarm,
             trio.open_nursery() as nursery,

@@ -258,7 +258,9 @@ def validate_demo_options(demo_options: DemoOptions) -> None:
     help="How members apply the aggregated model to their local model. Accepts the same values as the setting "
     "`apply` in the [merge] section of swarm.toml.",
 )
-@click.option("--codec", metavar="NAME", help="Encoding of updates, such as int8.  [default: plain]")
+@click.option(
+    "--codec", metavar="NAME", help="Encoding of updates, such as plain.  [default: int8 for neural networks]"
+)
 @click.option(
     "--draft",
     type=click.Path(path_type=Path),

@@ -254,8 +254,8 @@ class SwarmPeer:
                 (docs/concepts/aggregation.md). Defaults to "weighted_mean", which is federated averaging.
                 "weighted_mean;codec=masked" enables secure aggregation.
             codec (str | None): The encoding of updates: "plain", "bf16", "f16", "int8", "int4", "topk" or "sparse".
-                Defaults to the codec that the rule names, or else to "plain", which is lossless. It is an error if the
-                rule names another codec or uses secure aggregation.
+                Defaults to the codec that the rule names, or else to "int8" with the training method "auto", and to the
+                lossless "plain" without it. It is an error if the rule names another codec or uses secure aggregation.
             apply (str): How members resume from a merged model: "replace", "nesterov" or "elastic", with optional
                 parameters, as in "nesterov;momentum=0.9". Defaults to "replace".
             leaders (int): The largest number of members that divide a merge among them, from 1 to 16. Each merges one

@@ -130,7 +130,7 @@ def simulate(
             default, that of a real swarm of this size.
         on_start: A function that is called with the number of members whose learners exist and the number of all
             members: first with 0, and then once for each member. With `keep_learners=False`, only the first call is made.
-        codec: The encoding of updates, such as "int8". Defaults to "plain", which is lossless.
+        codec: The encoding of updates, such as the lossless "plain". Defaults to "int8" with the method "auto".
         target: The value of the metric at which the swarm stops.
         draft: Further settings, as the path of a draft file or as a dict. The other arguments take precedence over it.
         **options: Any other keywords of `SwarmPeer.create`, such as `min_updates` and `epsilon`.

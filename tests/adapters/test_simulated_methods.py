@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 
 NAMES = ("alice", "bob", "carol")
 ROUNDS = 4
-CASES = [*product(DEFAULT_PARAMETERS_BY_TRAINING_METHOD, [*FEATURES["codec"], "masked;top=64"])]
+CASES = [*product(DEFAULT_PARAMETERS_BY_TRAINING_METHOD, [*FEATURES["codec"], "masked"])]
 SAMPLE = [("auto", "plain"), ("auto", "topk"), ("fedavg", "topk")]
 
 

@@ -240,7 +240,7 @@ def test_scaffold_converges_to_the_pooled_optimum_after_a_disruption(trouble: st
 @pytest.mark.parametrize(
     "settings",
     [
-        {"rule": "weighted_mean;top=24;wire=masked"},
+        {"rule": "weighted_mean;wire=masked"},
         {"swarm_size": 2},
         *long_cases([{"rule": "fedavgm;momentum=0.5"}, {"rule": "weighted_mean;wire=int8"}, {"overlap": True}]),
     ],

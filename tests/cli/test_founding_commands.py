@@ -336,7 +336,7 @@ def test_founding_expands_and_validates_the_merge_rule(founders: Founders, tmp_p
     ).output
     run("found", str(tmp_path / "draft.toml"), "--home", founders.home("alice"), "--agreement", agreement)
     manifest = load_manifest(tmp_path / "swarm.toml")
-    rule = "fedadam/2;beta1=0.9;beta2=0.99;down=int8;rate=0.1;tau=0.001;wire=int8.3"
+    rule = "fedadam/2;beta1=0.9;beta2=0.99;down=int8.2;rate=0.1;tau=0.001;wire=int8.4"
     assert (manifest.rule, manifest.apply) == (rule, "elastic/1;alpha=0.25")
     assert f"aggregated with {rule}\n" in shown
     assert f"updates     at most {manifest.update_size:,} bytes each" in shown

@@ -288,9 +288,7 @@ def test_a_member_that_comes_to_an_old_swarm_begins_at_its_present_round(tmp_pat
     run, has_recorded = history_recorder.HistoryRecorder.run, trio.Event()
     monkeypatch.setattr(history_recorder.HistoryRecorder, "run", run_late)
     monkeypatch.setattr(history_recorder, "MAX_UPDATES_FROM_CHAIN", 4)
-    terms = {"metric": "accuracy", "grace": 600} | (
-        {"rule": "weighted_mean;range=100.0;top=10;wire=masked"} if masks else {}
-    )
+    terms = {"metric": "accuracy", "grace": 600} | ({"rule": "weighted_mean;wire=masked"} if masks else {})
     with local_swarm(START, names, rounds=5, folder=tmp_path, rpc=chain_url, **terms) as swarm:
         manifest = load_manifest(swarm.manifest)
         trio.run(lose_records, swarm)

@@ -111,8 +111,6 @@ class Reference:
         head = self.head
         rows = np.array([self._sites[name].rows if self.can_train(name) else 1 for name in names])
         changes = np.array([self.train(name) for name in names]) - np.append(head.weights, head.variate)
-        if case.is_masked:
-            rows = np.minimum(rows, rows.sum() - rows)
         if case.rule in UNWEIGHTED_RULES:
             rows = np.ones(len(names))
         shares = rows / rows.sum()

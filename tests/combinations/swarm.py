@@ -30,9 +30,7 @@ def choose_settings(case, sites):
     if case.codec != "plain":
         settings["codec"] = case.codec
     if case.is_masked:
-        settings["rule"] += f";codec=masked;top={max(site.rows for site in sites)}"
-        if case.sites == "unscaled":
-            settings["rule"] += ";range=128"
+        settings["rule"] += ";codec=masked"
     if case.rule in MIN_UPDATES_BY_RULE:
         settings["min_updates"] = min(case.size, MIN_UPDATES_BY_RULE[case.rule])
     if case.pacing.startswith("paced"):

@@ -49,7 +49,7 @@ WITHHOLDS, AGAIN = "erin", "erin, with another key"
 COLLUDERS = ("dave", WITHHOLDS, AGAIN)
 SIZE = 4096
 """Elements of the model."""
-RULE = "weighted_mean;range=1.0;top=10;wire=masked"
+RULE = "weighted_mean;wire=masked"
 SETTINGS = {"f": 2, "min_updates": 4, "grace": 10, "collect_timeout": 12, "settings": LOCAL_SETTINGS}
 MADE_UP = (200, 201)
 

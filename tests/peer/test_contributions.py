@@ -84,7 +84,7 @@ def test_secure_aggregation_keeps_an_unchanged_update_private(caplog):
         sites,
         rounds=3,
         sync_interval=1,
-        rule="weighted_mean;wire=masked;range=1;top=10000",
+        rule="weighted_mean;wire=masked",
         min_updates=3,
         grace=1,
         metric="accuracy",

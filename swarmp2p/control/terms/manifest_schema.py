@@ -559,7 +559,7 @@ The default is "votes" if the swarm has a privacy budget.""",
     "merge": {
         "rule": TomlKeySpec(MERGE_RULE_ID_FORMAT, "rule", "weighted_mean/1", """\
 The aggregation rule that combines updates into a model. See docs/concepts/aggregation.md for the available rules.
-In a draft, add codec = "int4" (or int8, bf16) to quantize updates and save bandwidth.""",
+In a draft, a rule without a version gets the codec that suits the model, unless you add one, such as codec = "plain".""",
             signed=True,
             unknown_key_hint='drafts take codec = "int4", and parameters follow the rule, as in "trimmed_mean;beta=0.2"'),
         "apply": TomlKeySpec(MERGE_RULE_ID_FORMAT, "apply", "replace/1", """\

@@ -17,7 +17,8 @@ def test_the_highest_layer_wins_for_each_key_in_whichever_order_they_are_added()
     ]
     for order in permutations(steps):
         draft = reduce(lambda draft, step: step(draft), order, Draft.read({"grace": 3, "rounds": {"max_rounds": 3}}))
-        assert draft.document() == {"rounds": {"leaders": 1, "patience": 2, "max_rounds": 4}, "timing": {"grace": 3}}
+        rounds = {"leaders": 1, "patience": 2, "max_rounds": 4}
+        assert draft.document() == {"rounds": rounds, "timing": {"grace": 3}, "merge": {"rule": "weighted_mean"}}
         assert draft.labels("*") == ["`grace` in the draft", "`rounds`"]
 
 

@@ -49,7 +49,7 @@ def test_each_section_is_encoded_like_a_separate_tensor(wire: str, tmp_path: Pat
     """The tensor names deliberately resemble those of sections, scales and padding."""
     rng, names = np.random.default_rng(3), ("w", "w@0", "w:scale", "padding 1")
     head, own = ({name: rng.normal(size=(3, 20_001)).astype(np.float32) for name in names} for _ in range(2))
-    rule = rule_from_draft(f"weighted_mean;wire={wire};down=plain")
+    rule = rule_from_draft(f"weighted_mean;wire={'int8.3' if wire == 'int8' else wire};down=plain")
     earlier = rule_from_draft(f"weighted_mean/1;wire={wire}")
     model = write_weights(head, tmp_path / "head")
     rule.wire.encode(

@@ -60,7 +60,7 @@ def test_update_approximates_the_weights_and_the_residual_holds_the_error(wire: 
     assert rule.wire.sent(read_schema(update)) < {"int4": 0.15, "int8": 0.27}.get(wire, 0.51) * own.stat().st_size
     said = decoded(wire, update, head)
     largest = np.abs(weights).max()
-    step = {"bf16": largest / 256, "f16": largest / 2048, "int8": 0.06 / 127, "int4": 0.06 / 7}[wire]
+    step = {"bf16": largest / 256, "f16": largest / 2048, "int8": 0.06 / 63, "int4": 0.06 / 7}[wire]
     assert 0 < np.abs(said - weights).max() <= step
     np.testing.assert_array_equal(read_weights(left)["w"], weights - said)
     assert set(read_weights(left)) == {"w"}
@@ -99,7 +99,7 @@ def test_sparse_codec_keeps_the_largest_of_each_32_elements(tmp_path: Path) -> N
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("wire", DENSE)
+@pytest.mark.parametrize("wire", ["bf16", "f16", "int8.3", "int4"])
 def test_small_changes_add_up_by_error_feedback(wire: str, tmp_path: Path) -> None:
     """Each change is far below the codec's resolution, so it would be lost without error feedback."""
     head_values = np.full(256, 1.0, np.float32)
@@ -113,7 +113,9 @@ def test_small_changes_add_up_by_error_feedback(wire: str, tmp_path: Path) -> No
         rule_from_draft(f"krum;wire={wire};down=plain").wire.encode(own, head, residual, tmp_path / "update", left)
         residual = left
         head_values = decoded(wire, tmp_path / "update", head)
-    assert head_values[1:] == pytest.approx(1.008, abs={"bf16": 2**-7, "f16": 2**-10, "int8": 1e-3, "int4": 0.02}[wire])
+    assert head_values[1:] == pytest.approx(
+        1.008, abs={"bf16": 2**-7, "f16": 2**-10, "int8.3": 1e-3, "int4": 0.02}[wire]
+    )
     assert head_values[0] == pytest.approx(5.0, rel=0.01)
     still = np.full(256, 1.0, np.float32)
     for _ in range(3):  # the same without feedback
@@ -190,18 +192,18 @@ def test_every_dtype_round_trips(wire: str, tmp_path: Path) -> None:
         if tensor.dtype not in FLOATS or (wire in ("bf16", "f16") and tensor.dtype in ("F16", "BF16")):
             np.testing.assert_array_equal(made, wanted)
         else:
-            np.testing.assert_allclose(made, wanted, rtol=2**-7, atol=64 / (14 if wire == "int4" else 254))
+            np.testing.assert_allclose(made, wanted, rtol=2**-7, atol=64 / {"int4": 14, "int8": 63}.get(wire, 254))
 
 
 def test_unchanged_block_has_scale_zero(tmp_path: Path) -> None:
-    values = np.linspace(-1, 1, 600, dtype=np.float32)
+    values = np.linspace(-1, 1, 4200, dtype=np.float32)
     head = model(tmp_path, "head", values)
     values[:256] += 1
     rule_from_draft("krum;wire=int8").wire.encode(
         model(tmp_path, "own", values), head, None, tmp_path / "update", tmp_path / "left"
     )
     update = read_weights(tmp_path / "update")
-    assert list(update["w@0:scale"] > 0) == [True, False, False]
+    assert list(update["w@0:scale"] > 0) == [True, *[False] * 16]
     np.testing.assert_array_equal(decoded("int8", tmp_path / "update", head)[256:], values[256:])
 
 

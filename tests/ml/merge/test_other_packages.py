@@ -43,7 +43,7 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., No
 def test_plugin_rule_id_includes_package_and_version(install: Callable[..., None]) -> None:
     install()
     rule = rule_from_draft("nearest; wire=bf16")
-    assert rule.id == "nearest/1;down=int8;package=ward-rules+2.1;wire=bf16"
+    assert rule.id == "nearest/1;down=int8.2;package=ward-rules+2.1;wire=bf16"
     assert rule_from_id(rule.id).id == rule_from_draft(rule.id).id == rule.id
 
 

@@ -20,10 +20,10 @@ from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME
 from swarmp2p.ml.merge.floats import FLOATS
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
+from swarmp2p.ml.merge.codec_choice import describes_stored_rule
 from swarmp2p.ml.merge.registry import (
     BUILTIN_RULES,
     SUPERSEDED_MERGE_RULE_VERSIONS,
-    legacy_rules_for_unversioned_id,
     rule_from_draft,
     rule_from_id,
 )
@@ -334,9 +334,9 @@ def test_drafts_get_the_newest_version_unless_they_name_one() -> None:
     for text, rule_id in {
         "fedavgm": "fedavgm/2;momentum=0.9;rate=1.0",
         "fedavgm/1;rate=0.5": "fedavgm/1;momentum=0.9;rate=0.5",
-        "weighted_mean;wire=int8": "weighted_mean/1;down=int8;wire=int8.3",
+        "weighted_mean;wire=int8": "weighted_mean/1;down=int8.2;wire=int8.4",
         "weighted_mean;wire=int8.2": "weighted_mean/1;wire=int8.2",
-        "weighted_mean;wire=bf16": "weighted_mean/1;down=int8;wire=bf16",
+        "weighted_mean;wire=bf16": "weighted_mean/1;down=int8.2;wire=bf16",
         "weighted_mean;wire=f16;down=plain": "weighted_mean/1;wire=f16",
         "weighted_mean/1;down=int4;wire=int4": "weighted_mean/1;down=int4;wire=int4",
         "weighted_mean/1;wire=int8": "weighted_mean/1;wire=int8",
@@ -344,7 +344,7 @@ def test_drafts_get_the_newest_version_unless_they_name_one() -> None:
         "weighted_mean;wire=int4;down=plain": "weighted_mean/1;wire=int4.2",
         "weighted_mean;wire=sparse": "weighted_mean/1;down=int4;wire=sparse.2",
         "weighted_mean;wire=topk": "weighted_mean/1;down=sparse;wire=topk",
-        "krum; f = 1; down = int8;": "krum/1;down=int8;f=1",
+        "krum; f = 1; down = int8;": "krum/1;down=int8.2;f=1",
         "fedavgm/2;wire=int8": "fedavgm/2;momentum=0.9;rate=1.0;wire=int8",
     }.items():
         assert rule_from_draft(text).id == rule_from_id(rule_id).id == rule_id
@@ -364,8 +364,8 @@ def test_drafts_get_the_newest_version_unless_they_name_one() -> None:
     ],
 )
 def test_unversioned_ids_resolve_to_the_rules_of_earlier_releases(text: str, rule_id: str) -> None:
-    assert rule_id in [rule_from_draft(each).id for each in legacy_rules_for_unversioned_id(text)]
-    assert legacy_rules_for_unversioned_id(rule_id) == []
+    assert describes_stored_rule(text, rule_id)
+    assert not describes_stored_rule(rule_id, rule_id)
 
 
 def test_reserved_tensor_names_and_missing_moments_are_rejected() -> None:

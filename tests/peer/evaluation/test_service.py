@@ -246,9 +246,7 @@ async def test_no_statements_are_written_if_no_member_shares_results(tmp_path: P
 
 
 async def test_secure_aggregation_shares_only_summed_metrics(tmp_path: Path) -> None:
-    async with open_quick_swarm(
-        FIRST, NAMES, rounds=1, folder=tmp_path, rule="weighted_mean;wire=masked;range=4"
-    ) as swarm:
+    async with open_quick_swarm(FIRST, NAMES, rounds=1, folder=tmp_path, rule="weighted_mean;wire=masked") as swarm:
         learners = sites()
         await run(swarm, learners, alice=TABLE, bob=TABLE, carol={"share_results": "numbers"})
         box, before = EvaluationStatementStore(tmp_path / "dave", swarm.manifest), tables(swarm, "dave")

@@ -28,7 +28,7 @@ class Counter:
 
 
 async def test_no_member_joins_a_masked_round_until_its_partner_is_back(virtual_time, tmp_path):
-    terms = {"rounds": 1, "min_updates": 3, "rule": "weighted_mean;range=8.0;top=10;wire=masked"}
+    terms = {"rounds": 1, "min_updates": 3, "rule": "weighted_mean;wire=masked"}
     async with open_quick_swarm(Counter().weights, NAMES, folder=tmp_path, **terms) as swarm:
         for name in NAMES:
             partners = {swarm.keys[other].address for other in NAMES if other != name}

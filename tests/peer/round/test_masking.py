@@ -39,7 +39,7 @@ from tests.long_runs import long_cases
 from tests.peer.round.merge_rules_support import NAMES, SEED, Drift, run, start
 from tests.quick_swarm import open_quick_swarm
 
-MASKED = "weighted_mean;range=8.0;top=10;wire=masked"
+MASKED = "weighted_mean;wire=masked"
 
 
 @pytest.mark.integration
@@ -183,7 +183,7 @@ async def test_wrong_masks_abort_a_round_and_the_swarm_recovers(
 
 @pytest.mark.integration
 async def test_wrong_masks_exclude_only_the_affected_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    rule = "coordinate_median;group=3;range=8.0;top=10;wire=masked"
+    rule = "coordinate_median;group=3;wire=masked"
     _, report = await run_with_bad_masks(tmp_path, monkeypatch, [*NAMES, "frank"], rule)
     first = report.rounds[0]
     assert (first.round, len(first.included)) == (2, 3), "the other group is merged at once"

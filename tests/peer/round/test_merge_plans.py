@@ -157,7 +157,7 @@ async def test_every_plan_gives_the_same_model(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "rule",
-    ["weighted_mean;wire=int8", pytest.param("weighted_mean;range=8.0;top=10;wire=masked", marks=pytest.mark.long)],
+    ["weighted_mean;wire=int8", pytest.param("weighted_mean;wire=masked", marks=pytest.mark.long)],
 )
 async def test_founder_without_a_learner_helps_only_in_a_swarm_that_began_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rule: str
@@ -198,7 +198,7 @@ async def test_sparse_swarm_follows_its_coordinator_without_announcements(
 
 
 async def test_secure_aggregation_gives_the_same_model_through_a_hub(tmp_path: Path) -> None:
-    rule = "weighted_mean;range=8.0;top=10;wire=masked"
+    rule = "weighted_mean;wire=masked"
     async with open_run(tmp_path / "elected", rounds=2, rule=rule) as elected:
         head = await elected.finish()
     async with open_run(tmp_path / "hub", HUB, rounds=2, rule=rule) as hub:

@@ -100,7 +100,7 @@ async def test_error_feedback_adds_the_residual_to_the_next_update(tmp_path: Pat
             self.weights = dict(new)
 
     async with open_quick_swarm(
-        weights, names, rounds=12, folder=tmp_path, seed=SEED, rule="weighted_mean;wire=int8"
+        weights, names, rounds=12, folder=tmp_path, seed=SEED, rule="weighted_mean/1;down=int8;wire=int8.3"
     ) as swarm:
 
         async def some(name: str, rounds: int) -> None:

@@ -136,9 +136,7 @@ async def test_an_oversized_update_reaches_neither_the_model_nor_the_next_traini
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(
-    "rule", ["weighted_mean", "weighted_mean;wire=masked;range=24", "weighted_mean;wire=int8;down=int8"]
-)
+@pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=masked", "weighted_mean;wire=int8;down=int8"])
 async def test_large_first_updates_of_all_members_pass_and_a_far_larger_one_does_not(tmp_path, caplog, rule):
     def jumping(jump=20):
         learner = Approaching(*range(10), jump=jump)

@@ -61,7 +61,7 @@ async def test_a_kill_at_any_step_would_leave_no_unmasked_weights(tmp_path, as_f
                 pass
             await peer.export(tmp_path / f"{name}.safetensors", "head")
 
-    rule = "weighted_mean;range=8.0;top=10;wire=masked"
+    rule = "weighted_mean;wire=masked"
     async with open_quick_swarm({"w": np.zeros(SIZE, np.float32)}, NAMES, rounds=2, folder=homes, rule=rule) as swarm:
         swarm.stores.pop("carol").close()  # Her content is now in her home.
         with trio.fail_after(60):

@@ -53,7 +53,7 @@ def learners(size: int = 3, *, snapshot: bool = False) -> dict[str, Finite]:
     }
 
 
-MASKED = {"rule": "weighted_mean;top=10;wire=masked", "min_updates": 3}
+MASKED = {"rule": "weighted_mean;wire=masked", "min_updates": 3}
 
 
 @pytest.mark.parametrize(
