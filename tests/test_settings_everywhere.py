@@ -70,6 +70,7 @@ def write_draft(required, values):
 
 def read_terms(manifest):
     terms = {path: SPECS[path].value_in(manifest) for path in SETTINGS if manifest.rewards or "rewards" not in path}
+    terms["merge.rule"] = rule_from_draft(manifest.rule).id
     return {
         path: value.removeprefix(f"{Path.cwd()}/") if isinstance(value, str) else value for path, value in terms.items()
     }

@@ -2,7 +2,8 @@
 
 With `--api learner`, a `TorchLearner` reports a bare accuracy and sends `int8` updates. With `--api callback`, a
 training loop reports its loss and accuracy by name, and sends masked updates.
-Release 0.6.0 trains both with FedAvg, and maximizes the accuracy.
+Release 0.6.0 trains both with FedAvg, and maximizes the accuracy. `--api wide` is the callback with a network whose tensors are
+large enough for 16-bit masks.
 """
 
 import argparse
@@ -20,6 +21,7 @@ ROUNDS = 6
 SYNC_INTERVAL = 4
 CLASS_COUNTS = {"north": (100, 20, 0), "south": (0, 40, 10), "east": (10, 0, 20)}
 DAYS = 3650
+WIDE = 1400
 HOME = "state"
 TERMS: dict[str, Any] = {
     "rounds": ROUNDS,
@@ -31,14 +33,14 @@ TERMS: dict[str, Any] = {
 class Training:
     """A site's deterministic training, which hangs once it has trained for `pause_after` rounds."""
 
-    def __init__(self, site: str, pause_after: int | None) -> None:
+    def __init__(self, site: str, pause_after: int | None, width: int) -> None:
         rng = np.random.default_rng(CLASS_COUNTS[site])
         labels = np.repeat(range(3), CLASS_COUNTS[site])
         self.batch = torch.from_numpy(rng.normal(np.eye(3)[labels]).astype(np.float32)), torch.from_numpy(labels)
         self.weight = len(labels)
         torch.manual_seed(0)
-        self.model = torch.nn.Sequential(torch.nn.Linear(3, 6), torch.nn.Tanh(), torch.nn.Linear(6, 3))
-        self._optimizer = torch.optim.SGD(self.model.parameters(), lr=0.3)
+        self.model = torch.nn.Sequential(torch.nn.Linear(3, width), torch.nn.Tanh(), torch.nn.Linear(width, 3))
+        self._optimizer = torch.optim.SGD(self.model.parameters(), lr=0.3 if width < WIDE else 0.003)
         self._steps, self._pause_after = 0, pause_after
 
     def step(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
@@ -101,11 +103,11 @@ def main() -> None:
     parser.add_argument("--listen", default="127.0.0.1:0")
     parser.add_argument("--invite", nargs="+", default=[])
     parser.add_argument("--ticket")
-    parser.add_argument("--api", choices=["learner", "callback"], required=True)
+    parser.add_argument("--api", choices=["learner", "callback", "wide"], required=True)
     parser.add_argument("--pause-after", type=int)
     options = parser.parse_args()
     run = run_learner if options.api == "learner" else run_callback
-    run(Training(Path.cwd().name, options.pause_after), options)
+    run(Training(Path.cwd().name, options.pause_after, WIDE if options.api == "wide" else 6), options)
 
 
 if __name__ == "__main__":

@@ -119,6 +119,7 @@ def finish_nested(stack: ExitStack, disks: Path, code: Path) -> None:
 FINISHERS: dict[str, Callable[[ExitStack, Path, Path], None]] = {
     "learner_apps": partial(finish_apps, api="learner"),
     "callback_apps": partial(finish_apps, api="callback"),
+    "wide_apps": partial(finish_apps, api="wide"),
     "paced_fleets": finish_fleet,
     "consortia": finish_consortium,
     "masked_table_projects": finish_table_fit,

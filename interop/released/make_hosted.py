@@ -270,6 +270,7 @@ def main(kind: str, commit: str) -> None:
         "continued_apps": train_continued_apps,
         "learner_apps": partial(train_default_apps, api="learner"),
         "callback_apps": partial(train_default_apps, api="callback"),
+        "wide_apps": partial(train_default_apps, api="wide"),
         "fleets": train_fleet,
         "relayed_fleets": partial(train_fleet, relayed=True),
         "paced_fleets": partial(train_fleet, paced=True),
