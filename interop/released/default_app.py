@@ -2,8 +2,8 @@
 
 With `--api learner`, a `TorchLearner` reports a bare accuracy and sends `int8` updates. With `--api callback`, a
 training loop reports its loss and accuracy by name, and sends masked updates.
-Release 0.6.0 trains both with FedAvg, and maximizes the accuracy. `--api wide` is the callback with a network whose tensors are
-large enough for 16-bit masks.
+Release 0.6.0 trains both with FedAvg, and maximizes the accuracy. `--api wide` is the callback with a network whose
+tensors are large enough for 16-bit masks.
 """
 
 import argparse

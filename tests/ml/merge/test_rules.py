@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
 from swarmp2p.core.tensor_schema import ITEM_SIZE_BY_DTYPE, ModelFileSchema, canonical_model_file_schema
 from swarmp2p.core.types import CHUNK_SIZE
+from swarmp2p.ml.merge.codec_choice import describes_stored_rule
 from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME
 from swarmp2p.ml.merge.floats import FLOATS
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
-from swarmp2p.ml.merge.codec_choice import describes_stored_rule
 from swarmp2p.ml.merge.registry import (
     BUILTIN_RULES,
     SUPERSEDED_MERGE_RULE_VERSIONS,
