@@ -100,6 +100,20 @@ async def test_simulation_matches_in_memory_peers(tmp_path: Path, settings: Mapp
     await trio.to_thread.run_sync(partial(compare, told, **settings))
 
 
+async def test_simulation_matches_peers_with_masks_of_16_bits(tmp_path: Path) -> None:
+    """The members round at random, and still give the same bytes."""
+    rule = "weighted_mean;codec=masked;mask_bits=16"
+    async with open_quick_swarm(
+        start(), NAMES, rounds=ROUNDS, folder=tmp_path, min_updates=3, settings=PATIENT, rule=rule
+    ) as swarm:
+        with trio.fail_after(120):
+            told = await rounds_of_peers(swarm, NAMES)
+    preview = partial(simulate, Noisy, members=3, rounds=ROUNDS, sync_interval=1, metric="accuracy", rule=rule)
+    history = await trio.to_thread.run_sync(preview)
+    for rounds in told.values():
+        assert [str(each.merged) for each in rounds] == [each.merged for each in history.rounds]
+
+
 def compare(told: Mapping[str, Sequence[Round]], **settings: Any) -> None:
     """Assert that a simulation reproduces the peers' rounds. The peers must be ordered by address."""
     history = simulate(Noisy, members=list(told), rounds=ROUNDS, sync_interval=1, metric="accuracy", **settings)

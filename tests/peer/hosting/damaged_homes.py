@@ -141,7 +141,7 @@ class TwoHomes:
             while (await peer.run()).rounds < rounds:
                 await trio.sleep(0.05)
 
-        terms = {"members": 2, "rounds": rounds, "metric": "loss", "codec": "int8", "sync_interval": 1}
+        terms = {"members": 2, "rounds": rounds, "metric": "loss", "codec": "int4", "sync_interval": 1}
         async with AsyncExitStack() as stack:
             founder = await stack.enter_async_context(
                 SwarmPeer.create(listen=self._address, recover=self._recovers, **terms, **self._options("founder"))

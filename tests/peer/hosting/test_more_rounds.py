@@ -70,7 +70,7 @@ SETTINGS = {
     "mean": {},
     "fedadam-topk": {"rule": "fedadam", "codec": "topk"},
     "topk": {"codec": "topk"},
-    "int8": {"codec": "int8"},
+    "int4": {"codec": "int4"},
     "fedavgm": {"rule": "fedavgm"},
     "elastic": {"apply": "elastic"},
     "auto": {},
