@@ -15,7 +15,8 @@ picture.
 
 `--codecs` instead compares the default codec and secure aggregation with plain updates, in about 50 CPU minutes. It adds a
 row that fine-tunes all 11 million parameters of ResNet-18 with one seed, and fails if a codec is more than 0.3 points behind
-on average, or one point in a row. Models without a tensor of 4,096 elements stay exact by default.
+on average, or one point in a row. Models without a tensor of 4,096 elements stay exact by default, so the run with plain
+updates stands for both.
 
 Disjoint sites have no class in common, and skewed ones draw their shares of each class from a Dirichlet distribution
 with alpha 0.2. Among unequal sites, each one's odds of getting a row are a quarter of the previous one's, and ten times
@@ -43,6 +44,7 @@ from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict
 from functools import partial
+from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -51,6 +53,8 @@ from benchmarks.learning.biased_sites.plot import LABELS, plot_accuracy
 from benchmarks.learning.biased_sites.report import Report
 from benchmarks.learning.biased_sites.runs import CODECS, MAIN_TRAINERS, TRAINERS, Experiment, Outcome, Run
 from benchmarks.learning.biased_sites.scenarios import LARGE_MODEL, SCENARIOS, Scenario
+from benchmarks.learning.biased_sites.tasks import load_task
+from swarmp2p.ml.merge.buffers import MIN_LARGE_TENSOR_ELEMENTS
 from swarmp2p.ml.plots import render_inline_svg
 
 STRESS_RATE_FACTOR = 3
@@ -117,7 +121,10 @@ def make_parser() -> argparse.ArgumentParser:
     )
     mode.add_argument("--svg", type=Path, metavar="FILE", help="also draw the classification rows into this file")
     parser.add_argument(
-        "--seeds", type=int, metavar="N", help="default: 3, or 1 with --stress; small tables get a multiple"
+        "--seeds",
+        type=int,
+        metavar="N",
+        help="default: 3, or 1 with --stress; small tables get a multiple, except with --codecs",
     )
     parser.add_argument("--processes", type=int, default=2, metavar="N")
     parser.add_argument("--keep", type=Path, metavar="FILE", help="append each result to this file, and resume from it")
@@ -141,14 +148,19 @@ def select_scenarios(parser: argparse.ArgumentParser, options: argparse.Namespac
     return scenarios
 
 
+def is_exact_by_default(row: Scenario, banking77: Path) -> bool:
+    parameters = load_task(row.task, banking77).make_model().parameters()
+    return not any(each.requires_grad and each.numel() >= MIN_LARGE_TENSOR_ELEMENTS for each in parameters)
+
+
 def compare_codecs(scenarios: Sequence[Scenario], banking77: Path, options: argparse.Namespace) -> int:
-    runs = [
-        Run(row, codec, seed)
-        for row in scenarios
-        for codec in CODECS
-        for seed in range(1 if row == LARGE_MODEL else (options.seeds or 3) * row.seed_factor)
-    ]
-    report = Report(perform_all(runs, banking77, options.processes, options.keep))
+    performed = {}
+    for row in scenarios:
+        is_exact = is_exact_by_default(row, banking77)
+        for codec, seed in product(CODECS, range(1 if row == LARGE_MODEL else options.seeds or 3)):
+            performed[Run(row, codec, seed)] = Run(row, "plain" if codec == "auto" and is_exact else codec, seed)
+    outcomes = perform_all([*dict.fromkeys(performed.values())], banking77, options.processes, options.keep)
+    report = Report({run: outcomes[same] for run, same in performed.items()})
     misses = report.missed_codec_goals()
     print(report.codec_table(), *(f"Too many points behind plain: {miss}" for miss in misses), sep="\n")
     return int(bool(misses))
