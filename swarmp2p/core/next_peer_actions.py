@@ -14,7 +14,7 @@ COLLECTING  no update was trained from the head         Train; IDLE members: Sen
             the update is not submitted yet             SendUpdate                              4
             submitting now would do harm                Hold instead of SendUpdate              4
 (closed)    awaited, and the draft is not masked yet    MaskDraft                               11
-            needed, but the draft is lost               SendUpdate                              11
+            awaited, but the draft is lost              SendUpdate                              11
 MERGING     this member is in the roster, or a reserve  see decide_aggregation_actions          5, 6, 7
             no update from the model to train from      Train                                   5
             IDLE, and too late for this round           SendReady                               4

@@ -27,6 +27,8 @@ FINAL_REPORT_TIMEOUT = 60.0
 """Seconds that the reports on the final model may take after the last member has validated it."""
 FIRST_NOTICE_TIMEOUT = 5.0
 """Seconds after the stop for which a member is awaited without any notice. It may be one that never validates."""
+MASKING_TIMEOUT = 50.0
+"""Seconds that an online member may take to mask its update, in a swarm without a deadline whose `grace` is shorter."""
 
 
 def ready_members(view: View, store: LocalState) -> Bitmap:
@@ -186,6 +188,21 @@ def is_waiting_for_straggler(view: View, store: LocalState, now: float) -> bool:
 def straggler_grace(store: LocalState, config: Config) -> int:
     """Return the seconds for which a round with enough updates waits for a connected member."""
     return config.grace + store.max_submission_delay
+
+
+def masking_timeout(view: View, store: LocalState, config: Config, now: float) -> float:
+    """Return the seconds for which a closed round waits for its missing updates. Ending it suspends their authors.
+
+    An offline member gets as long to restart as it would delay the following rounds if it were not suspended.
+    """
+    missing = view.wait_for & ~view.submitted
+    awaited = [member for member in view.members if missing >> member.index & 1 and not has_left(store, member, now)]
+    if not awaited:
+        return config.grace
+    longest = max(config.grace, MASKING_TIMEOUT) if store.wait.limit else straggler_grace(store, config)
+    if all(member.address in store.offline for member in awaited):
+        return min(longest, config.max_missed * config.grace)
+    return longest
 
 
 def record_submission_quorum_time(view: View, store: LocalState, config: Config, now: float) -> None:

@@ -51,6 +51,11 @@ This limits how fast a faulty member can make the others spend gas and privacy b
 """
 
 
+def is_first_masked_attempt(view: View) -> bool:
+    """Return whether a closed round is the first since the latest merge, in which a lost update suspends nobody."""
+    return view.closed and view.round - view.head_round <= 2
+
+
 def should_avoid_suspension(view: View, config: Config, absent: Bitmap, me: Member) -> bool:
     """Return whether a closed round should end without suspending `absent`, because the next one needs them.
 

@@ -9,17 +9,20 @@ import pytest
 from swarmp2p.core.actions import Action, Keep, MaskDraft, SendAdvance, SendFinalize, SendUpdate, Train, Wake
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.decisions.updates import LOST_UPDATE_DIGEST
+from swarmp2p.core.decisions.waits import collection_deadline
 from swarmp2p.core.local_state import PublishedModelUpdate, WeightsAwaitingMasking
 from swarmp2p.core.local_state_updates import excluded_updates_bitmap
 from swarmp2p.core.mask_groups import partition_into_masking_groups
 from swarmp2p.core.messages import Attestation, Objection
-from swarmp2p.core.types import NO_DIGEST, UpdateObjectionReason, bitmap_of
+from swarmp2p.core.progress import WaitRecord
+from swarmp2p.core.types import NO_DIGEST, Status, UpdateObjectionReason, bitmap_of
 from tests.core.builders import (
     CONFIG,
     HEAD,
     PEER_SETTINGS,
     T0,
     a_store,
+    address,
     attestation,
     bodies,
     collecting,
@@ -182,7 +185,37 @@ def test_needed_member_submits_a_placeholder_for_a_lost_draft() -> None:
         actions = wanted(closed(0b1110), a_store(draft=draft), T0 + 3600, NEEDS_ALL)
         assert [each.digest for each in of(SendUpdate, actions)] == [LOST_UPDATE_DIGEST]
         assert not of(MaskDraft, actions) + of(SendAdvance, actions)
-    assert not of(SendUpdate, wanted(closed(0b1110), a_store(), config=MASKED))
+
+
+def test_member_that_is_not_needed_also_submits_the_placeholder() -> None:
+    sent = of(SendUpdate, wanted(closed(0b1110), a_store(), config=MASKED))
+    assert [each.digest for each in sent] == [LOST_UPDATE_DIGEST]
+
+
+@pytest.mark.parametrize(
+    ("offline", "status", "seconds"),
+    [
+        pytest.param({3}, Status.NONE, 8, id="left"),
+        pytest.param({3}, Status.ACTIVE, 24, id="offline"),
+        pytest.param(set(), Status.ACTIVE, 50, id="online"),
+    ],
+)
+def test_closed_round_waits_for_a_member_by_its_presence(offline, status, seconds) -> None:
+    config = replace(MASKED, grace=8, max_missed=3)
+    view = closed(0b0111)
+    view = replace(view, members=(*view.members[:3], replace(view.members[3], status=status)))
+    store = a_store(max_submission_delay=1000, wait=WaitRecord(1000), offline=frozenset(map(address, offline)))
+    assert collection_deadline(view, store, config, T0) + store.unix_offset == view.opened_at + seconds
+
+
+@pytest.mark.parametrize(("attempt", "suspended"), [(1, 0), (2, 0b1000)])
+def test_only_the_first_failure_of_a_merge_spares_a_member_that_is_not_needed(attempt, suspended) -> None:
+    view, store = merging(closed=True), a_store()
+    view = replace(view, head_round=view.round - 2 * attempt)
+    current = in_round(view, store, config=MASKED)
+    for by in (1, 2):
+        current.add(objection(by, 3, UpdateObjectionReason.UNAVAILABLE))
+    assert attested_results(wanted(view, store, config=MASKED)) == [(NO_DIGEST, suspended)]
 
 
 @pytest.mark.parametrize(

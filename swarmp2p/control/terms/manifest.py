@@ -229,10 +229,10 @@ class Manifest:
     def can_shorten_grace(self) -> bool:
         """Whether the contract is deployed with `offline_grace`, if that is shorter than `grace`.
 
-        It is not with secure aggregation, where its grace period is also the time for masking, or in a large swarm, whose
-        submissions take long to process.
+        It is not in a large swarm, whose submissions take long to process, or with secure aggregation in terms before
+        version 5.
         """
-        return not self.masked and not is_large_size(self.initial_members)
+        return (self.version >= 5 or not self.masked) and not is_large_size(self.initial_members)
 
     @property
     def contract_grace(self) -> int:

@@ -8,6 +8,7 @@ from typing import Any
 from swarmp2p.control.terms.manifest import WORK_WAIT_LIMIT, Manifest
 from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, UNLIMITED_ROUNDS
 from swarmp2p.core.pacing import MERGE_TIMEOUT_SHARE_FOR_TRANSFERS
+from swarmp2p.core.swarm_size import is_large_size
 
 DERIVED_TIMEOUTS = ("collect_timeout", "grace", "offline_grace", "stated_wait_limit", "merge_timeout", "abandon_after")
 ASSUMED_LINK_BITS_PER_SECOND = 10e6
@@ -16,7 +17,7 @@ ASSUMED_MASK_BYTES_PER_SECOND = 50e6
 """The rate at which a slow machine adds one other member's mask to its update."""
 QUICK_SUBMISSION_SECONDS = 8
 SLOW_SUBMISSION_SECONDS = 50
-"""The time for all members' submissions on an outside chain, with secure aggregation, or in a large swarm."""
+"""The time for all members' submissions on an outside chain, or in a large swarm."""
 ADVISED_GRACE_TO_TRAINING_TIME_RATIO = 0.5
 _MAX_TIMEOUT = 2**32 - 1
 
@@ -57,12 +58,16 @@ def _still_open(draft: Manifest) -> list[str]:
 
 
 def _derive_grace_periods(draft: Manifest, names: Collection[str], shortest: int) -> dict[str, int | None]:
-    if draft.masked:
-        masks = (draft.update_size or draft.size) * draft.initial_members
-        shortest = max(shortest, math.ceil(masks / ASSUMED_MASK_BYTES_PER_SECOND))
+    shortest = max(shortest, _masking_seconds(draft))
     if _waits_for_work(draft, names):
         return _derive_waits(draft, names, shortest)
     return _derive_deadline(draft, names, shortest)
+
+
+def _masking_seconds(draft: Manifest) -> int:
+    """Return the shortest grace period for the contract, after which any member can get a slow masker suspended."""
+    masks = (draft.update_size or draft.size) * draft.initial_members if draft.masked else 0
+    return math.ceil(masks / ASSUMED_MASK_BYTES_PER_SECOND)
 
 
 def _waits_for_work(draft: Manifest, names: Collection[str]) -> bool:
@@ -75,10 +80,11 @@ def _derive_waits(draft: Manifest, names: Collection[str], shortest: int) -> dic
     """Return the values of a swarm without a deadline, whose `grace` only has to cover the members' submissions."""
     # A hosted chain gets its URL only after the first derivation, and is no outside chain.
     has_own_chain = not draft.rpc or (draft.wait_limit and draft.contract_grace < SLOW_SUBMISSION_SECONDS)
-    is_quick = draft.can_shorten_grace and has_own_chain
+    is_large = is_large_size(draft.initial_members)
+    is_quick = has_own_chain and not is_large
     grace = max(shortest, QUICK_SUBMISSION_SECONDS if is_quick else SLOW_SUBMISSION_SECONDS)
     if "offline_grace" not in names and draft.offline_grace:
-        grace = draft.offline_grace if draft.can_shorten_grace else max(grace, draft.offline_grace)
+        grace = max(draft.offline_grace, grace if is_large else _masking_seconds(draft))
     limit = draft.stated_wait_limit
     if "stated_wait_limit" in names:
         limit = max(WORK_WAIT_LIMIT, 2 * grace, math.ceil(3 * draft.interval_seconds))
@@ -92,8 +98,10 @@ def _derive_deadline(draft: Manifest, names: Collection[str], shortest: int) -> 
     download = 8 * draft.size / ASSUMED_LINK_BITS_PER_SECOND
     share = 1 if draft.max_rounds == UNLIMITED_ROUNDS else ADVISED_GRACE_TO_TRAINING_TIME_RATIO
     lag = math.ceil(max(download, share * draft.interval_seconds))
+    # A long `grace` implies a limit only in terms that can shorten it, which a masked draft can once it has the key.
+    implied_limit = plain.implied_wait_limit or replace(plain, stated_wait_limit=0).implied_wait_limit
     return {
         "grace": max(plain.grace, shortest, lag),
-        "offline_grace": plain.offline_grace,
-        "stated_wait_limit": 0 if "grace" in names else plain.implied_wait_limit,
+        "offline_grace": plain.offline_grace and max(plain.offline_grace, _masking_seconds(draft)),
+        "stated_wait_limit": 0 if "grace" in names else implied_limit,
     }

@@ -22,7 +22,7 @@ from swarmp2p.core.messages import Attestation, Claim, Objection
 from swarmp2p.core.model_slices import aggregator_count_per_slice, count_recomputations_per_slice, shuffle_members
 from swarmp2p.core.pacing import failover_timer_start, longest_wait_for_planned_transfers
 from swarmp2p.core.presence import offline_members, online_signers
-from swarmp2p.core.round_rules import min_updates_in_merge, should_avoid_suspension
+from swarmp2p.core.round_rules import is_first_masked_attempt, min_updates_in_merge, should_avoid_suspension
 from swarmp2p.core.swarm_size import is_sparse
 from swarmp2p.core.types import NO_DIGEST, Bitmap, Digest, Keccak, UpdateObjectionReason, bitmap_of, iter_bits
 
@@ -219,7 +219,7 @@ class _AggregationActionPlanner:
         return [act.Sign(Attestation(self.view.round, self.view.inputs, suspended, NO_DIGEST, (), 0))]
 
     def may_abort_without_suspension(self) -> bool:
-        """Return whether the failed updates are merely unavailable, and come from members that the swarm needs."""
+        """Return whether the failed updates are merely unavailable, and their authors get another attempt."""
         current = self.current
         # The journal refuses an abort with the same exclusions as a merge that this peer has signed or is signing.
         has_merged = any(not excluded for excluded, _ in current.roots) or any(
@@ -227,11 +227,10 @@ class _AggregationActionPlanner:
         )
         # The quorum may need a member that asks for the suspension, so the others follow it.
         insisting = current.attestations(self.failed).get((NO_DIGEST, ()), {})
-        return (
-            should_avoid_suspension(self.view, self.config, self.failed, self.me)
-            and not (current.invalid or current.blamed or has_merged)
-            and not insisting
+        is_spared = is_first_masked_attempt(self.view) or should_avoid_suspension(
+            self.view, self.config, self.failed, self.me
         )
+        return is_spared and not (current.invalid or current.blamed or has_merged or insisting)
 
     def agreed_digest(self, slice_: int) -> Digest | None:
         """Return the digest of a slice of the merged model: this peer's own result, or else one that a quorum has

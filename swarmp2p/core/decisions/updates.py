@@ -7,7 +7,6 @@ from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.local_state import LocalState, PublishedModelUpdate
 from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.progress import BUSY_PHASES
-from swarmp2p.core.round_rules import should_avoid_suspension
 from swarmp2p.core.types import Digest, Phase, Status, UpdateObjectionReason, ValidationReportFlag
 
 LOST_UPDATE_DIGEST = b"swarmp2p lost update".ljust(32, b"\0")
@@ -46,8 +45,8 @@ def _decide_secure_aggregation_round(view: View, store: LocalState, config: Conf
     """Return the action for a closed round: a secure aggregation round whose participants are already fixed.
 
     The member submits its masked update, or first masks the trained weights (the draft) with which it joined the round.
-    If it has lost the draft and the swarm needs it, it submits a placeholder, so that the others can abort the round
-    without suspending it. Otherwise, it trains for the next round.
+    If it has lost the draft, it submits a placeholder, so that the others can abort the round at once and without
+    suspending it. A member that is no participant trains for the next round.
     """
     update = store.update
     if view.wait_for >> me.index & 1:
@@ -55,9 +54,8 @@ def _decide_secure_aggregation_round(view: View, store: LocalState, config: Conf
             return [act.SendUpdate(view.round, update.digest, update.weight, 0, ValidationReportFlag(0))]
         if holds_joined_draft(view, store, me):
             return [act.MaskDraft(view.round)]
-        if should_avoid_suspension(view, config, view.wait_for & ~view.submitted, me):
-            weight = min(me.weight, me.max_weight)
-            return [act.SendUpdate(view.round, LOST_UPDATE_DIGEST, weight, 0, ValidationReportFlag(0))]
+        weight = min(me.weight, me.max_weight)
+        return [act.SendUpdate(view.round, LOST_UPDATE_DIGEST, weight, 0, ValidationReportFlag(0))]
     return decide_training(view, store, config, me, view.head)
 
 

@@ -46,7 +46,7 @@ from swarmp2p.core.decisions.upgrades import wait_for_upgrade
 from swarmp2p.core.local_state import LocalState, RoundMergeState
 from swarmp2p.core.local_state_updates import excluded_updates_bitmap, recomputed_slices_by_signer
 from swarmp2p.core.merge_plan import plan_round
-from swarmp2p.core.pacing import is_overdue, ready_members, training_start_time, working_members
+from swarmp2p.core.pacing import is_overdue, masking_timeout, ready_members, training_start_time, working_members
 from swarmp2p.core.presence import has_left, online_signers
 from swarmp2p.core.progress import BUSY_PHASES, WorkPhase
 from swarmp2p.core.round_rules import count_awaited_members, next_round_transition_time, should_avoid_suspension
@@ -116,7 +116,7 @@ def collection_deadline(view: View, store: LocalState, config: Config, now: floa
         # This member is slow, or it refuses the roster, which only a new round can change.
         due = max(due, view.opened_at + config.collect_timeout)
     if view.closed:
-        return due - store.unix_offset
+        return max(due, view.opened_at + masking_timeout(view, store, config, now)) - store.unix_offset
     if not store.wait.limit:
         # The contract counts the first round's timeout from the founding, which would leave the last member no time.
         is_incomplete_start = view.round == 1 and not view.seal_at

@@ -7,6 +7,7 @@ that is switched off can undo the work before it.
 import math
 from dataclasses import dataclass
 
+from swarmp2p.core.pacing import MASKING_TIMEOUT
 from swarmp2p.core.presence import OFFLINE_AFTER
 from swarmp2p.core.progress import SCORE_TIMEOUT
 from swarmp2p.core.types import Phase, iter_bits
@@ -43,14 +44,16 @@ def collection_bound(plan: Scenario, timeouts: int) -> float:
     """Return the seconds within which a round is sealed, if it has to wait for `collect_timeout` `timeouts` times."""
     config = plan.config
     work = max(TRAINING_TIME_SPREAD * peer.train_time + peer.validation_time for peer in plan.peers)
-    phases = 2 if config.mask_group else 1
+    masking = max(config.grace + plan.submission_delay, MASKING_TIMEOUT if plan.wait_limit else 0)
     return (
         MAX_RETRY_DELAY
         + TRANSFER_TIME
         + work
         + SCORE_TIMEOUT
         + plan.submission_delay
-        + phases * (config.grace + transaction_time(plan))
+        + config.grace
+        + transaction_time(plan)
+        + (masking + transaction_time(plan) if config.mask_group else 0)
         + timeouts * (config.collect_timeout + transaction_time(plan))
     )
 

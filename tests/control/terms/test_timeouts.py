@@ -25,7 +25,7 @@ def with_model(draft, size):
     [
         ({}, 8, DAY),
         ({"members": 18}, 50, DAY),
-        ({"rule": MASKED}, 50, DAY),
+        ({"rule": MASKED}, 8, DAY),
         ({"rpc": "http://127.0.0.1:1"}, 50, DAY),
         ({"draft": {"timing": {"interval": DAY}}}, 8, 3 * DAY),
         ({"draft": {"timing": {"offline_grace": 20}}}, 20, DAY),
@@ -37,7 +37,8 @@ def with_model(draft, size):
         ({"grace": 3}, 3, 0),
         ({"grace": 60}, 8, 0),
         ({"grace": 60, "draft": {"timing": {"interval": 50}}}, 25, 0),
-        ({"grace": 50, "rule": MASKED}, 50, 0),
+        ({"grace": 50, "rule": MASKED}, 8, 0),
+        ({"grace": 2 * DAY, "rule": MASKED}, 8, 2 * DAY),
         ({"grace": 8, "rule": MASKED}, 8, 0),
         ({"every": 3600}, 60, 0),
         ({"rounds": None}, 8, 0),
@@ -96,7 +97,17 @@ def test_adding_secure_aggregation_later_does_not_make_the_contract_wait_a_day()
     template = parse_manifest(template_text(bytes(20)).replace('"weighted_mean/1"', f'"{MASKED}"'))
     for draft in (template, replace(draft_of(), rule=MASKED)):
         terms = with_model(draft, 1000)
-        assert (terms.contract_grace, terms.wait_limit) == (50, DAY)
+        assert (terms.contract_grace, terms.wait_limit) == (8, DAY)
+
+
+@pytest.mark.parametrize("arguments", [{}, {"grace": 600}, {"draft": {"timing": {"offline_grace": 5}}}])
+def test_the_contract_leaves_time_to_mask_a_large_model(arguments):
+    assert with_model(draft_of(rule=MASKED, **arguments), 500_000_000).contract_grace == 30
+
+
+def test_stored_terms_with_masks_keep_their_whole_grace_period():
+    stored = replace(draft_of(rule=MASKED), grace=60, offline_grace=8, stated_wait_limit=None)
+    assert with_model(parse_manifest(render(stored)), 1000).contract_grace == 60
 
 
 def test_a_study_inherits_a_chosen_deadline_but_no_default():
