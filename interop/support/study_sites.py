@@ -199,11 +199,18 @@ class Consortium:
     def logs(self) -> str:
         return "\n".join(f"--- {site.name}\n{site.service.said[-3000:]}" for site in self.sites if site.service)
 
-    def propose(self, proposer: Hospital, name: str, *new: str, study: str = "", rounds: int = 2) -> None:
-        """Create and propose a study. `study` is appended to its `study.toml`."""
+    def propose(
+        self, proposer: Hospital, name: str, *new: str, study: str = "", rounds: int = 2, has_masks: bool = True
+    ) -> None:
+        """Create and propose a study. `study` is appended to its `study.toml`.
+
+        A test that loses a site at an arbitrary moment turns `has_masks` off, or the run could have to wait for that site.
+        """
         proposer("study", "new", name, *new)
         draft, plan = (proposer.study_dir(name) / file for file in ("draft.toml", "study.toml"))
         draft.write_text(re.sub(r"max_rounds = \d+", f"max_rounds = {rounds}", draft.read_text()))
+        if not has_masks:
+            draft.write_text(f'codec = "plain"\n{draft.read_text()}')
         plan.write_text(plan.read_text() + study)
         proposer("study", "propose", name)
 

@@ -100,6 +100,12 @@ def _start_dashboard(stack: ExitStack, folder: ProjectDir, home: Path, command: 
     "Every site needs the package swarmp2p-validator. An existing swarm moves there, once all founders have approved.",
 )
 @click.option(
+    "--without-masks",
+    is_flag=True,
+    help="If too few sites remain for secure aggregation, propose to continue with updates that they can read. Training "
+    "goes on once all founders have approved.",
+)
+@click.option(
     "--recover",
     is_flag=True,
     help="After restoring this folder from an old backup, continue from the newest model that the partners can prove.",
@@ -142,6 +148,7 @@ def open_command(
     consortium: bool = False,
     again: bool = False,
     recover: bool = False,
+    without_masks: bool = False,
     **open_options: Any,
 ) -> None:
     """Invite partners, create the swarm, and start training.
@@ -165,7 +172,12 @@ def open_command(
         )
     from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.peer.hosting.node_settings import NodeSettings
-    from swarmp2p.project.continuation import move_if_asked, ordering_recovery, return_from_interrupted_move
+    from swarmp2p.project.continuation import (
+        move_if_asked,
+        ordering_recovery,
+        return_from_interrupted_move,
+        unmask_if_asked,
+    )
     from swarmp2p.project.fits.next_fit import begin_next_fit_as_founder, finish_interrupted_move
     from swarmp2p.project.founding.open import (
         SwarmFoundingCommandOptions,
@@ -183,6 +195,11 @@ def open_command(
         raise click.UsageError(
             f"--recover needs the {MANIFEST_FILE} from your backup, and cannot be combined with --again or --validators."
         )
+    if without_masks and (again or recover or not (folder / MANIFEST_FILE).exists()):
+        raise click.UsageError(
+            "--without-masks applies to an existing swarm, and cannot be combined with --again or --recover. For a new "
+            'swarm, set `merge.codec = "plain"` in draft.toml.'
+        )
     if again and (folder / MANIFEST_FILE).exists():
         # A mistyped name must not end the current fit.
         partners = apply_founding_options(NodeSettings.load(runner.home), founding, founded=False).partners
@@ -196,6 +213,7 @@ def open_command(
         if dashboard:
             _start_dashboard(stack, folder, runner.home, "open")
         if (folder / MANIFEST_FILE).exists():
+            unmask_if_asked(folder, runner.home, without_masks, echo)
             move_if_asked(folder, runner.home, founding.validators, echo)
         found_swarm_and_invite_partners(runner, founding, echo, stack)
         if recover:

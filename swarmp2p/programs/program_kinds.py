@@ -33,6 +33,8 @@ class Script:
     """Whether the final model is the end, so that no further round would change it."""
     has_exact_counts = False
     """Whether the model's file must not be published, so that it leaves the home only on request."""
+    has_default_masks = True
+    """Whether `default_masks` decides on secure aggregation. The other kinds have `manifest_defaults` for their sums."""
     change_hint = ""
     """How to run a changed program, if a vote cannot change it in the same swarm."""
 
@@ -60,6 +62,8 @@ class Script:
 class TableModel(Script):
     """A script that trains the default model for tables."""
 
+    has_default_masks = False
+
     def manifest_defaults(self, sites: int, *, is_unmasked: bool = False) -> dict[str, dict[str, Any]]:
         """Mask the sums if there are enough sites, and wait for all of them."""
         return {} if is_unmasked else masked_fit_terms(sites)
@@ -76,6 +80,7 @@ class Statistics(Script):
     prefers_shared_chain = False  # Every round needs all sites anyway, and more sites would see their sample counts.
     has_best_model = False
     has_exact_counts = True
+    has_default_masks = False
     runs_once = True
     change_hint = OTHER_ANALYSES_HINT  # The analyses determine the shapes of the swarm's model.
 
@@ -129,5 +134,10 @@ def kind_in(folder: Path) -> Script:
     """Return the kind of the program in a project directory."""
     if is_statistics_project(folder):
         return Statistics()
+    return kind_of(read_scripts(folder))
+
+
+def read_scripts(folder: Path) -> dict[str, bytes]:
+    """Return the Python files at the top of a project's `program/`, by name."""
     scripts = (folder / TRAINING_SCRIPT_DIR).glob("*.py")
-    return kind_of({script.name: script.read_bytes() for script in scripts if script.is_file()})
+    return {script.name: script.read_bytes() for script in scripts if script.is_file()}

@@ -1,15 +1,17 @@
-"""A project's way to its next contract, after the founder's recovery from a backup or on a move to validators.
+"""A project's way to its next contract, after a recovery from a backup, on a move to validators, or to go on without masks.
 
 The peer does the handover. This module is the site's approval: the peer signs and follows nothing until a person has
 approved `REVIEW-continuation.md` with `swarmp2p accept`. A proposal that changes anything which `REVIEW.md` states, other
-than the initial model, the rounds, the remaining founders and the blockchain, gets no review and is refused.
+than the initial model, the rounds, the remaining founders, the blockchain and the masks, gets no review and is refused.
 """
 
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
+from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.file_names import CONTINUATION_PROPOSAL_FILE, MANIFEST_FILE, STUDIES_DIR, TRAINING_SCRIPT_DIR
 from swarmp2p.common.home import Home
 from swarmp2p.common.interrupts import run_with_safe_interrupts
@@ -17,6 +19,7 @@ from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.control.terms.manifest_schema import default_min_updates_to_merge
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.program import Genesis, require_program
@@ -25,15 +28,17 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.files.saved_models import list_saved_models
 from swarmp2p.peer.hosting.cofounder import list_changed_settings, list_node_urls
-from swarmp2p.peer.hosting.creating import move_to_validators
+from swarmp2p.peer.hosting.creating import continue_with_terms, move_to_validators
 from swarmp2p.peer.hosting.experiments import is_switch_unfinished, select_experiment
 from swarmp2p.peer.hosting.following import set_allows_validator
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.hosted_member import MemberSetup
 from swarmp2p.peer.hosting.keywords import Terms
-from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
 from swarmp2p.peer.hosting.outdated_founder import cancel_recovery, has_finding, order_recovery
 from swarmp2p.peer.options import PeerOptions
+from swarmp2p.programs.default_masks import without_masks
+from swarmp2p.programs.program_kinds import kind_in
 from swarmp2p.programs.project_dir import COMPLIANCE_REVIEW_FILE, ProjectDir
 from swarmp2p.programs.study_run import has_studies
 from swarmp2p.programs.table_program import uses_default_model
@@ -44,6 +49,7 @@ from swarmp2p.project.reviews.validators import describe_validators
 CONTINUATION_REVIEW_FILE = "REVIEW-continuation.md"
 _SUBJECT = "continuation"
 _VALIDATORS_EXPERIMENT = "validators"
+_UNMASKED_EXPERIMENT = "unmasked"
 
 
 def require_can_continue(folder: ProjectDir, home: Path) -> None:
@@ -103,6 +109,32 @@ def move_if_asked(folder: ProjectDir, home: Path, validators: bool | None, repor
     run_with_safe_interrupts(move_to_validators, setup, _VALIDATORS_EXPERIMENT)
 
 
+def unmask_if_asked(folder: ProjectDir, home: Path, is_asked: bool, report: Callable[[str], None]) -> None:
+    """Continue a founded swarm without masks, or finish doing so. This returns once all founders have approved."""
+    is_interrupted = current_experiment(home) == _UNMASKED_EXPERIMENT and not (home / INVITATION_FILE).exists()
+    if not is_interrupted:
+        if not (is_asked and load_manifest(folder / MANIFEST_FILE).masked):
+            return
+        require_can_continue(folder, home)
+        if kind_in(folder.path).runs_once:
+            raise ConfigError(
+                "Built-in analyses cannot go on without masks, because their totals need all sites.",
+                "Create a new project with the remaining sites.",
+            )
+        report(
+            "Training pauses until each founder has approved this with `swarmp2p accept`, while its node runs. If one "
+            "has gone for good, stop this command, and first remove it with `swarmp2p vote expel`."
+        )
+    setup = MemberSetup(PeerOptions(learner=None, home=home), folder / MANIFEST_FILE, report, is_errand=True)
+    run_with_safe_interrupts(continue_with_terms, setup, _UNMASKED_EXPERIMENT, _continue_unmasked)
+
+
+def _continue_unmasked(terms: Manifest) -> Manifest:
+    """Return the only terms without masks that a site reviews. They also drop a stated `min_updates`."""
+    plain = without_masks(terms)
+    return replace(plain, min_updates=default_min_updates_to_merge(plain.initial_members, plain.f, plain.rule))
+
+
 # The other sites
 
 
@@ -114,7 +146,8 @@ def approve_continuation(folder: ProjectDir, home: Path, terms: Terms) -> bool:
     """
     require_can_continue(folder, home)
     present = load_manifest(folder / MANIFEST_FILE)
-    if changed := list_changed_settings(present, terms.manifest):
+    allowed = _continue_unmasked(present) if present.masked and not terms.manifest.masked else present
+    if changed := list_changed_settings(allowed, terms.manifest):
         raise ConfigError(
             f"The founder's proposal changes {join_with_and(changed)}, which {COMPLIANCE_REVIEW_FILE} has fixed.",
             "Other settings need a new project.",
@@ -160,20 +193,24 @@ def _build_review(folder: ProjectDir, home: Path, present: Manifest, terms: Term
         return join_with_and([f"{escape_plain_text(names.get(key, 'unnamed'))} (`0x{key.hex()}`)" for key in keys])
 
     is_move = bool(terms.validators) and terms.validators != NodeSettings.load(home).genesis
+    drops_masks = present.masked and not proposed.masked
     if proposed.max_rounds >= UNLIMITED_ROUNDS:
         rounds = "has no limit on the rounds"
-    elif is_move:  # A move starts an experiment, which counts its rounds from zero.
+    elif is_move or drops_masks:  # These start an experiment, which counts its rounds from zero.
         rounds = f"ends after at most {proposed.max_rounds:,} further rounds"
     else:
         rounds = f"ends after at most {proposed.max_rounds:,} rounds, including those that are already merged"
+    exception = "Apart from the masks, the" if drops_masks else "The"
     paragraphs = [
         f"The founder proposes to continue the swarm “{escape_plain_text(present.name)}” in a new contract, in place of "
-        f"`0x{present.contract.hex()}`. The training script, this site's data and what it shares stay as "
+        f"`0x{present.contract.hex()}`. {exception} training script, this site's data and what it shares stay as "
         f"`{COMPLIANCE_REVIEW_FILE}` describes them, and so does the end of this site's membership.",
         f"The training starts from the model `{proposed.genesis_cid}`, and {rounds}. Its first round waits for "
         f"{proposed.initial_members} sites. {_describe_start_model(home, proposed.genesis)}",
         f"The founders are {list_sites([*proposed.founders])}, and all of them must approve.",
     ]
+    if drops_masks:
+        paragraphs.insert(0, _describe_lost_masks(present, proposed))
     if left_out := [key for key in present.founders if key not in proposed.founders]:
         paragraphs.append(f"**The proposal leaves out {list_sites(left_out)}.**")
     if new_urls := sorted({*list_node_urls(proposed)} - {*list_node_urls(present)}):
@@ -187,6 +224,17 @@ def _build_review(folder: ProjectDir, home: Path, present: Manifest, terms: Term
     elif terms.validators:
         lines += join_paragraphs(f"The sites keep running the blockchain `{Genesis.parse(terms.validators).id}`.")
     return ReviewDocument("\n".join([*lines, ""]))
+
+
+def _describe_lost_masks(present: Manifest, proposed: Manifest) -> str:
+    text = (
+        "**The new contract has no secure aggregation. Every member will be able to read this site's updates, which can "
+        f"reveal information about individual records.** A round then needs only {proposed.min_updates} sites. With "
+        "`--share-local-model`, the others may also get this site's last update to evaluate."
+    )
+    if present.sums_only and not proposed.sums_only:
+        text += " **They will also see the test results that this site shares, and no longer only their sum.**"
+    return text
 
 
 def _describe_start_model(home: Path, model: Digest) -> str:

@@ -48,7 +48,8 @@ from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.training.agreed_epsilon import require_private_learner
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
-from swarmp2p.programs.program_kinds import kind_in, kind_of
+from swarmp2p.programs.default_masks import has_default_masks, with_default_masks, without_masks
+from swarmp2p.programs.program_kinds import kind_in, kind_of, read_scripts
 from swarmp2p.programs.project_dir import (
     BASELINE_METRICS_FILE,
     BASELINE_MODEL_FILE,
@@ -104,9 +105,11 @@ def placeholder_founder_address(number: int) -> Address:
     return number.to_bytes(20)
 
 
-def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address], rpc: Sequence[str] = ()) -> Manifest:
+def load_project_draft_manifest(
+    folder: ProjectDir, founders: Sequence[Address], rpc: Sequence[str] = (), *, may_mask: bool = True
+) -> Manifest:
     """Load the configuration (the draft manifest) of a swarm that is not founded yet, and fill in its training script,
-    its initial model, `founders` and any `rpc`.
+    its initial model, `founders` and any `rpc`. Without `may_mask`, a script gets masks only if its draft asks for them.
 
     Raises:
         ConfigError: If the draft is missing or invalid.
@@ -122,6 +125,8 @@ def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address],
             }
         )
     )
+    if may_mask and kind_in(folder.path).has_default_masks:
+        draft = with_default_masks(draft, len(founders), read_scripts(folder.path))
     return draft.with_arguments({"rpc": [*rpc]} if rpc else {}).build()
 
 
@@ -129,7 +134,7 @@ def read_project_draft(folder: ProjectDir, sites: int) -> Draft:
     """Return a project's draft, with the defaults that its kind of program has for this number of sites."""
     hint = "Run `swarmp2p new` to create a project with a draft swarm configuration."
     draft = Draft.read(folder / DRAFT_MANIFEST_FILE, hint)
-    is_unmasked = draft.states("rule") and not uses_secure_aggregation(draft.value("rule"))
+    is_unmasked = draft.states("rule", "codec") and not uses_secure_aggregation(draft.value("rule", ""))
     return draft.with_defaults(kind_in(folder.path).manifest_defaults(sites, is_unmasked=is_unmasked), Layer.ADAPTER)
 
 
@@ -142,6 +147,8 @@ def warn_of_replaced_settings(draft: Draft) -> None:
 def project_draft_for_simulation(folder: ProjectDir, terms: Manifest, members: int | None) -> Draft:
     """Return the settings with which `members` simulate a project, given the result of `load_project_swarm_settings`."""
     if terms.founded:
+        if has_default_masks(terms):  # The simulation adds them again if it has enough members.
+            terms = without_masks(terms)
         sizes = SIZE_KEYS if terms.initial_members == (members or DEFAULT_MEMBER_COUNT) else ()
         return Draft().with_stored(terms, *SIMULATED_KEYS, *sizes)
     draft = read_project_draft(folder, members or terms.initial_members).without(*_PROJECT_KEYS)
@@ -160,11 +167,15 @@ def load_project_swarm_settings(folder: ProjectDir) -> Manifest:
 
 
 def load_draft_for_unknown_founders(folder: ProjectDir) -> Manifest:
-    """Load a project's draft for a number of placeholder founders that its thresholds allow, preferably ten."""
+    """Load a project's draft for a number of placeholder founders that its thresholds allow, preferably ten.
+
+    A script gets no default masks yet, because the real founders may be too few.
+    """
     errors = []
     for count in (*range(10, 0, -1), *range(11, 65)):
         try:
-            return load_project_draft_manifest(folder, [*map(placeholder_founder_address, range(1, count + 1))])
+            founders = [*map(placeholder_founder_address, range(1, count + 1))]
+            return load_project_draft_manifest(folder, founders, may_mask=False)
         except ConfigError as error:
             errors.append(error)
     raise errors[0]
@@ -638,6 +649,12 @@ def simulate_swarm_with_script(
         merge = {"rule": terms.rule, "apply": terms.apply} | draft.document().get("merge", {})
         if hides_only_sums(merge["rule"]) and (members not in MASKED_SITE_COUNTS or settings.get("leave_one_out")):
             merge["rule"] = settings["rule"] = "weighted_mean"  # Real sites could not mask their sums either.
+        elif has_default_masks(terms) or (not terms.founded and kind_of(program.files).has_default_masks):
+            if not settings.get("leave_one_out"):  # A study that holds out sites has no masks.
+                draft = with_default_masks(draft.without("members"), members, program.files)
+            merge["rule"] = draft.document().get("merge", {}).get("rule", "weighted_mean")
+            if uses_secure_aggregation(merge["rule"]):
+                settings["rule"] = merge["rule"]
 
         def learner_for_member(_: Any, member: int | None) -> TrainingScriptProxyLearner:
             part = {"member": member, "members": members, "partition": partition, "seed": seed}

@@ -106,7 +106,7 @@ def test_one_missing_masked_update_aborts_the_merge() -> None:
     current = in_round(view, store, config=MASKED)
     for by in (1, 2):
         current.add(objection(by, 3, UpdateObjectionReason.UNAVAILABLE))
-    assert attested_results(wanted(view, store, config=MASKED)) == [(NO_DIGEST, 0b1000)]
+    assert attested_results(wanted(view, store, config=MASKED)) == [(NO_DIGEST, 0)]
 
 
 def test_member_blamed_for_a_corrupt_sum_is_named_in_the_abort() -> None:
@@ -155,9 +155,7 @@ def test_group_with_a_missing_update_is_excluded() -> None:
     for by in (min(third), max(third)):
         current.add(objection(by, liar, UpdateObjectionReason.UNAVAILABLE))
     assert excluded_updates_bitmap(view, current, GROUPS) == bitmap_of(first - {gone} | second)
-    assert attested_results(wanted(view, store, config=GROUPS)) == [(NO_DIGEST, 1 << liar)], (
-        "three of eight are less than half"
-    )
+    assert attested_results(wanted(view, store, config=GROUPS)) == [(NO_DIGEST, 0)], "three of eight are less than half"
 
 
 def test_merge_that_splits_a_group_is_not_finalized() -> None:

@@ -12,7 +12,10 @@ from tests.peer.virtual_swarm import merges_of
 
 NAMES = ("ann", "bob", "cy", "dee", "eve", "lost")
 ROUNDS = 6
-RULES = {"plain": "weighted_mean", "masked": "weighted_mean;codec=masked"}
+GRACE = 8
+PLAIN, MASKED = "weighted_mean", "weighted_mean;codec=masked"
+
+pytestmark = pytest.mark.integration
 
 
 class Walker:
@@ -79,7 +82,24 @@ async def lose_a_member(rule, *, has_submitted, back_after=math.inf, leaves=Fals
         return delay, [index in iter_bits(merge.included) for merge in merges_of(swarm)[1:]]
 
 
-async def test_probe(virtual_time):
-        for kw in ({}, {"back_after": 5}, {"back_after": 20}, {"leaves": True}):
-            for name, rule in RULES.items():
-                print(kw, name, await lose_a_member(rule, has_submitted=True, **kw))
+@pytest.mark.parametrize(
+    "loss",
+    [{}, {"back_after": 15}, {"leaves": True}],
+    ids=["offline", "restarted", "departed"],
+)
+async def test_a_member_that_is_lost_while_it_trains_costs_the_same_with_masks(virtual_time, loss):
+    plain_delay, plain_merges = await lose_a_member(PLAIN, has_submitted=False, **loss)
+    delay, merges = await lose_a_member(MASKED, has_submitted=False, **loss)
+    assert delay <= plain_delay + 1 < 35
+    assert merges == plain_merges
+
+
+@pytest.mark.parametrize(
+    ("loss", "seconds", "is_included"),
+    [({}, 3 * GRACE, False), ({"back_after": 20}, 20, True), ({"leaves": True}, GRACE, False)],
+    ids=["offline", "restarted", "departed"],
+)
+async def test_a_member_that_is_lost_after_joining_costs_one_wait(virtual_time, loss, seconds, is_included):
+    delay, merges = await lose_a_member(MASKED, has_submitted=True, **loss)
+    assert seconds - 1 < delay < seconds + 3
+    assert merges == [is_included] * (ROUNDS - 1)

@@ -79,3 +79,18 @@ def test_a_consortiums_site_stays_in_its_contract(folder):
     (folder / "me/studies").mkdir(parents=True)
     with pytest.raises(ConfigError, match="consortium"):
         propose(folder)
+
+
+def test_masks_end_only_with_an_approval_that_says_so(folder):
+    masked = replace(present_terms(), rule="weighted_mean/1;wire=masked", initial_members=3, min_updates=3)
+    masked = manifest_with_founder_signatures(masked, [agree(masked, HOST), agree(masked, SOUTH)])
+    (folder / "swarm.toml").write_text(render(masked))
+    with pytest.raises(ConfigError, match="has fixed"):
+        propose(folder, rule="median/1")
+    with pytest.raises(ConfigError, match="needs this site's approval"):
+        propose(folder)
+    assert review_continuation(folder, folder / "me", APPROVING)
+    review = (folder / CONTINUATION_REVIEW_FILE).read_text()
+    assert "Every member will be able to read this site's updates" in review
+    assert "no longer only their sum" in review
+    assert propose(folder)

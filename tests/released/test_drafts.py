@@ -54,7 +54,7 @@ def test_a_released_draft_gives_the_terms_of_its_swarm(drafts):
         elif stored.program is None:
             terms = SwarmDraft({"draft": path, "members": stored.initial_members}).build(stored.founders[0])
         else:
-            terms = load_project_draft_manifest(ProjectDir(path.parent), stored.founders)
+            terms = load_project_draft_manifest(ProjectDir(path.parent), stored.founders, may_mask=False)
         # A codec without a version means the latest one.
         assert rule_from_draft(terms.rule).id.partition(";")[0] == stored.rule.partition(";")[0], path
         assert codec_of_rule(terms.rule) == codec_of_rule(stored.rule), path

@@ -22,7 +22,7 @@ def merged_rounds(site, name):
 def lose_host_in_mid_run(consortium, name):
     """Start a study at the founder, lose its machine after two rounds, and return the attempt that it hosted."""
     host, *others = consortium.sites
-    consortium.propose(host, name, study='continue_after = "10s"\n', rounds=ROUNDS)
+    consortium.propose(host, name, study='continue_after = "10s"\n', rounds=ROUNDS, has_masks=False)
     consortium.approve(name, others)
     consortium.wait(lambda: merged_rounds(others[0], name) >= 2)
     host.lose()

@@ -42,7 +42,7 @@ def test_a_sweep_survives_the_loss_of_the_founder(stack, tmp_path):
     )  # fmt: skip
 
     grid = f'continue_after = "10s"\n[grid]\nlr = {RATES}\nfold = {[*FOLDS]}\n'
-    consortium.propose(founder, "tuning", study=grid, rounds=ROUNDS)
+    consortium.propose(founder, "tuning", study=grid, rounds=ROUNDS, has_masks=False)
     consortium.approve("tuning", others)
     consortium.wait(lambda: recorded_rounds(others[0], 2) >= 1)
     founder.lose()

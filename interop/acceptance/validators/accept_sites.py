@@ -94,7 +94,7 @@ def test_study_finishes_in_the_same_swarm_without_its_proposer(stack, tmp_path, 
     north, *partners = consortium.sites
     consortium.found_and_serve()
     assert f"Recommended: put `{STUDY_LINE}`" in north.service.said
-    consortium.propose(north, "shared", study=f"{STUDY_LINE}\n", rounds=10)
+    consortium.propose(north, "shared", study=f"{STUDY_LINE}\n", rounds=10, has_masks=False)
     consortium.approve("shared", partners)
     assert "all of them validate" in (partners[0].study_dir("shared") / "REVIEW.md").read_text()
     wait_for_rounds(consortium, folder := partners[0].study("shared").runs[0].directory, 2)

@@ -215,6 +215,8 @@ class Manifest:
     """How the members' scores choose the best model. It is None in a draft, and in terms before version 5."""
     attachments: tuple[str, ...] | None = None
     """Texts of the form `NAME=TEXT` that the founders sign for their application's extensions."""
+    results_by_site: bool | None = None
+    """Whether each member may choose to share its own test results in a swarm with secure aggregation."""
 
     @property
     def version(self) -> int:
@@ -278,7 +280,8 @@ class Manifest:
         """Whether members disclose test results only as sums over all sites, because of masked updates or a privacy
         budget.
         """
-        return (self.masked and not hides_only_sums(self.rule)) or self.epsilon is not None
+        hides_results = self.masked and not (self.results_by_site or hides_only_sums(self.rule))
+        return hides_results or self.epsilon is not None
 
     @property
     def may_die(self) -> int:

@@ -573,6 +573,9 @@ which can help with non-IID data, and "elastic/1;alpha=0.5" keeps half of each m
         "epsilon": TomlKeySpec(make_float_value_format(0.01, 1000), "epsilon", None,
             "The differential privacy budget for each member's training: 1 is strong protection, and 10 is weak.",
             signed=True, omit_default=True, example="8"),
+        "results_by_site": TomlKeySpec(BOOL_FORMAT, "results_by_site", None,
+            "Whether a site may share its own test results although updates are masked. If unset, only sums are shared.",
+            signed=True, omit_default=True, example="true"),
     },
     "rewards": {
         "token": TomlKeySpec(ADDRESS_FORMAT, "rewards.token", None, """\

@@ -128,7 +128,9 @@ def describe_update_visibility(manifest: Manifest, contributions: Iterable[Contr
         text = f"With secure aggregation, members see only {visible}, as long as no more than {manifest.f} of them collude."
         if any(each.only_evaluates for each in contributions):
             text += " The update of a site that only evaluates adds no data, so a sum may cover fewer sites than that."
-        return text + " They do see each site's trees and shared test results." * hides_only_sums(manifest.rule)
+        if hides_only_sums(manifest.rule):
+            return f"{text} They do see each site's trees and shared test results."
+        return text if manifest.sums_only else f"{text} They do see the test results that a site shares."
     return (
         "Members can read each other's model updates, which can reveal information about the training data. So can a "
         "founder that does not train. With the method auto, an update includes the typical size of the gradients."

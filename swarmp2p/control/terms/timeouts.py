@@ -84,7 +84,7 @@ def _derive_waits(draft: Manifest, names: Collection[str], shortest: int) -> dic
     is_quick = has_own_chain and not is_large
     grace = max(shortest, QUICK_SUBMISSION_SECONDS if is_quick else SLOW_SUBMISSION_SECONDS)
     if "offline_grace" not in names and draft.offline_grace:
-        grace = max(draft.offline_grace, grace if is_large else _masking_seconds(draft))
+        grace = max(grace, draft.offline_grace) if is_large else draft.offline_grace
     limit = draft.stated_wait_limit
     if "stated_wait_limit" in names:
         limit = max(WORK_WAIT_LIMIT, 2 * grace, math.ceil(3 * draft.interval_seconds))

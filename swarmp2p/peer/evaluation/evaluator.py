@@ -223,6 +223,12 @@ class _FinalEvaluation:
                     )
                 prepared.append(await self._prepare_local_model(source, copy))
 
+            if table.shares_model and ctx.manifest.masked and not trains_alone and not ctx.site.disclosure.local_model:
+                table.shares_model = False  # With one update known, the others could be derived from the sum.
+                _log.warning(
+                    "This member's last update is not shared for cross-site evaluation, because secure aggregation "
+                    "hides it. Train a model to share with `swarmp2p run --local-only`, or pass `local_model=`"
+                )
             if trains_alone or (self._disclosure_level != "sums" and local_model.exists()):
                 await _run_and_log_failure(f"Could not evaluate the local model {local_model}", prepare_local)
             elif table.shares_model:

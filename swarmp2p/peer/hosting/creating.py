@@ -192,13 +192,8 @@ async def move_to_validators(setup: MemberSetup, experiment: str) -> None:
         draft = departure = None
         stays = trio.Event()
         if not settings.genesis:
-            start = await find_start_model(home, setup, current_experiment(home.path))
+            start = await _find_unfinished_training(home, setup)
             terms = load_manifest(setup.manifest)
-            if start.remaining_rounds < 1:
-                raise ConfigError(
-                    "The swarm has no rounds left, so there is nothing to move.",
-                    "Let the members add some with `swarmp2p vote reopen`, and then move it.",
-                )
             departure = _Departure(terms, settings, True, start)
             stays = stack.enter_context(_in_experiment(home, setup.manifest, experiment, start))
             draft = replace(terms, agreement=(), rpc=(), max_rounds=start.remaining_rounds).with_contract(0, b"")
@@ -211,6 +206,37 @@ async def move_to_validators(setup: MemberSetup, experiment: str) -> None:
         founding = _Founding(home, setup, draft, None, departure, stays, trains=True)
         async with start_member(home, setup, founding.run):
             stays.set()
+
+
+async def continue_with_terms(setup: MemberSetup, experiment: str, change: Callable[[Manifest], Manifest]) -> None:
+    """Like `move_to_validators`, but stay on the chain, and found the experiment with the terms that `change` returns."""
+    with Home.open(setup.options.home, create=False) as home, ExitStack() as stack:
+        select_experiment(home.path, setup.manifest, None)
+        draft = departure = None
+        stays = trio.Event()
+        if current_experiment(home.path) != experiment:
+            settings = NodeSettings.load(home.path)
+            terms = load_manifest(setup.manifest)
+            start = await _find_unfinished_training(home, setup)
+            departure = _Departure(terms, settings, False, start)
+            stays = stack.enter_context(_in_experiment(home, setup.manifest, experiment, start))
+            draft = replace(change(terms), agreement=(), max_rounds=start.remaining_rounds).with_contract(0, b"")
+            draft = waiting_for(draft, start.trainers)
+            await _convert_start_model(home, setup, start, draft, None)
+            settings.save(home.path)
+        founding = _Founding(home, setup, draft, None, departure, stays, trains=True)
+        async with start_member(home, setup, founding.run):
+            stays.set()
+
+
+async def _find_unfinished_training(home: Home, setup: MemberSetup) -> StartModel:
+    start = await find_start_model(home, setup, current_experiment(home.path))
+    if start.remaining_rounds < 1:
+        raise ConfigError(
+            "The swarm has no rounds left, so there is nothing to continue.",
+            "Let the members add some with `swarmp2p vote reopen`, and then run this command again.",
+        )
+    return start
 
 
 def _require_same_cofounders(home: Home, names: Sequence[str], terms: Manifest) -> None:

@@ -51,6 +51,13 @@ _STATE_NOTES: Mapping[MemberState, str] = {
     MemberState.LEFT: "no longer a member",
 }
 _FIRST_ROUND_REASONS = (WaitReason.JOINING, WaitReason.PROMISED_MEMBERS)
+_ABSENT_STATES = (MemberState.UNAVAILABLE, MemberState.OFFLINE, MemberState.LEFT)
+_WAITS_FOR_MASKED_UPDATES = (
+    WaitReason.MASKING_PARTNERS,
+    WaitReason.UPDATES,
+    WaitReason.SIGNERS,
+    WaitReason.TOO_FEW_UPDATES,
+)
 _PROBLEMS = (
     *_FIRST_ROUND_REASONS,
     WaitReason.MEMBER_UPGRADE,
@@ -149,6 +156,11 @@ def report_wait(
             is_problem = False
             # Only the founder knows whether there is another ticket.
             hint = hint and "Unless the founder has issued another ticket, the round starts after `collect_timeout`."
+    if _lacks_members_for_masks(wait, view, config):
+        hint = (
+            f"Secure aggregation needs the updates of {config.min_updates} members. Start the missing ones, or add one. "
+            "To go on without masks, the others must consent. See docs/guides/training/privacy.md."
+        )
     states = {member.state for member in wait.members}
     # A member without data is normal, unless the round cannot continue without it.
     is_blocked = MemberState.UNAVAILABLE in states and wait.until is None
@@ -161,6 +173,14 @@ def report_wait(
         hint=hint,
         is_problem=is_problem or is_anyone_absent,
     )
+
+
+def _lacks_members_for_masks(wait: Wait, view: View, config: Config) -> bool:
+    """Return whether a masked round waits without a limit, because too few members are left to hide each other."""
+    if not config.mask_group or wait.until is not None:
+        return False
+    absent = sum(member.state in _ABSENT_STATES for member in wait.members)
+    return wait.reason in _WAITS_FOR_MASKED_UPDATES and view.wait_for.bit_count() - absent < config.min_updates
 
 
 def _find_hint(wait: Wait, view: View, config: Config, tickets: int) -> str:

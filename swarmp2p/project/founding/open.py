@@ -50,6 +50,7 @@ from swarmp2p.peer.hosting.node_settings import (
 from swarmp2p.peer.hosting.succession import deploy_experiment
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore, require_valid_member_name
 from swarmp2p.peer.options import PeerOptions
+from swarmp2p.programs.default_masks import MIN_SITES_FOR_MASKS
 from swarmp2p.programs.earlier_fits import count_earlier_fits
 from swarmp2p.programs.project_dir import (
     COMPLIANCE_REVIEW_FILE,
@@ -73,6 +74,7 @@ from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.document import MembershipConditions, model_contains_feature_scaler, write_founder_review
 from swarmp2p.project.reviews.network import NetworkSettings
 from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
+from swarmp2p.project.reviews.privacy import describe_plain_updates
 from swarmp2p.project.reviews.program_kinds import kind_in
 from swarmp2p.project.reviews.validators import offer_validators
 from swarmp2p.sandbox.dry_run import (
@@ -275,6 +277,9 @@ def _prepare_swarm_manifest(
             "The initial model contains the means and standard deviations of your data's columns. Anyone with "
             "an invitation ticket can download it."
         )
+    if len(terms.founders) >= MIN_SITES_FOR_MASKS:
+        for reason in describe_plain_updates(program, terms).values():
+            report(f"The sites can read each other's updates, because the swarm has no masks. {reason}")
     names = dict(zip(terms.founders, (settings.name, *settings.partners), strict=True))
     document = None if draft.purpose_file is None else Path(draft.purpose_file)
     membership = MembershipConditions(

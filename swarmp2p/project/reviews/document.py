@@ -49,6 +49,7 @@ from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE, Member
 from swarmp2p.project.reviews.privacy import (
     data_disclosure_section,
     describe_boosting_disclosure,
+    describe_plain_updates,
     privacy_guarantees_section,
 )
 from swarmp2p.project.reviews.program_kinds import kind_of
@@ -295,6 +296,7 @@ def _summary_section(
     disclosure = kind_of(membership.program).summarize_disclosure(
         terms, network.settings.sharing(terms), has_statistics=model_contains_feature_scaler(membership.model)
     )
+    disclosure |= describe_plain_updates(membership.program, terms)
     disclosure |= _describe_model_choice(membership)[0]
     disclosure |= describe_boosting_disclosure(membership.program, terms)[0]
     parties = sorted(membership.names.get(address, "unnamed") for address in {*terms.founders, *membership.names})

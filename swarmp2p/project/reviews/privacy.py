@@ -8,6 +8,8 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.options import EvaluationDisclosureSettings
 from swarmp2p.peer.training.update_exposure import find_exposure
+from swarmp2p.programs.default_masks import explain_plain_updates
+from swarmp2p.programs.program_kinds import kind_of
 from swarmp2p.programs.table_program import uses_default_model
 from swarmp2p.project.reviews.markdown import escape_plain_text, format_table, join_paragraphs
 
@@ -76,6 +78,14 @@ def summarize_training_disclosure(
         )
         + " A malicious training script could hide records in what it sends, so have its code reviewed.",
     }
+
+
+def describe_plain_updates(program: TrainingScriptBundle, terms: Manifest, study_reason: str = "") -> dict[str, str]:
+    """Return a topic for the summary on why a training script's updates are not masked, if they are not."""
+    if terms.masked or not kind_of(program.files).has_default_masks:
+        return {}
+    reason = explain_plain_updates(terms, program.files) or study_reason
+    return {"Why there are no masks": reason or "The settings turn them off, with a codec or a low `min_updates`."}
 
 
 def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest) -> tuple[dict[str, str], list[str]]:
@@ -265,11 +275,8 @@ def _test_result_rows(
         )
         if in_study:
             when = "When training ends" if sharing.shares_model else "Never in this study"
-        yield (
-            "A model trained on this site's data alone or, if there is none, this site's last model update",
-            when,
-            *recipients,
-        )
+        fallback = "" if terms.masked else " or, if there is none, this site's last model update"
+        yield f"A model trained on this site's data alone{fallback}", when, *recipients
     predictions = "The row number, true label and prediction of each test case"
     yield (
         predictions,
@@ -366,6 +373,8 @@ def _secure_aggregation_row(terms: Manifest, in_study: bool) -> tuple[str, str, 
     )
     if hides_only_sums(terms.rule):
         explanation += " **They do see this site's trees.**"
+    else:
+        explanation += " With fewer sites, training waits. It goes on without masks only if this site approves that."
     if in_study:
         explanation += " Each site repeats an interrupted round only with the same sites."
     elif terms.min_updates < terms.initial_members:

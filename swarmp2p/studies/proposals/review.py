@@ -9,6 +9,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files, render_source_lines_for_review
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.options import resolve_evaluation_disclosure
+from swarmp2p.programs.default_masks import MIN_SITES_FOR_MASKS
 from swarmp2p.programs.project_dir import DATA_DIR
 from swarmp2p.programs.study_run import max_repeated_rounds
 from swarmp2p.project.reviews import program_kinds
@@ -19,6 +20,7 @@ from swarmp2p.project.reviews.model_choice import describe_model_choice
 from swarmp2p.project.reviews.privacy import (
     data_disclosure_section,
     describe_boosting_disclosure,
+    describe_plain_updates,
     privacy_guarantees_section,
 )
 from swarmp2p.project.reviews.sandbox import data_symlink_section, sandbox_section
@@ -35,7 +37,7 @@ from swarmp2p.studies.chain.choice import chain_for_study
 from swarmp2p.studies.documents import Study
 from swarmp2p.studies.privacy_budget import describe_budget
 from swarmp2p.studies.proposals.program_kinds import kind_of
-from swarmp2p.studies.proposals.study_file import terms_text
+from swarmp2p.studies.proposals.study_file import explain_plain_study, terms_text
 from swarmp2p.studies.proposals.validation_review import (
     VALIDATION_GUARANTEES,
     summarize_validation_disclosure,
@@ -166,12 +168,21 @@ def _describe_disclosure(
     trees_topic, trees_lines = describe_boosting_disclosure(program, terms)
     choice_topic, choice_lines = describe_model_choice(terms, min(study.terms.by_site_count))
     topics = program_kinds.kind_of(program).summarize_disclosure(terms, sharing, has_statistics=True)
+    topics |= describe_plain_updates(program, study.terms.full, _explain_plain_study(study))
     lines = data_disclosure_section(largest, sharing, has_statistics=True, is_founder=True, in_study=True)
     return (
         topics | choice_topic | trees_topic,
         lines + choice_lines + trees_lines,
         privacy_guarantees_section(terms, sandboxed=sandboxed, max_weight=NodeSettings().max_weight, in_study=True),
     )
+
+
+def _explain_plain_study(study: StudyState) -> str:
+    plan, counts = study.plan, study.terms.by_site_count
+    reason = explain_plain_study(holds_out_sites=bool(plan.runs[0].held_out), shares_local_models=plan.lend)
+    if not reason and min(counts) < MIN_SITES_FOR_MASKS <= max(counts):
+        return "The proposed settings turn them off, so that a run can continue with two sites."
+    return reason
 
 
 def _describe_scope(plan: Study) -> str:

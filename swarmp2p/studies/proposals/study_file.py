@@ -27,6 +27,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.programs.default_masks import MIN_SITES_FOR_MASKS, has_default_masks, without_masks
 from swarmp2p.programs.program_kinds import kind_of
 from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.programs.study_parameters import expand_parameters
@@ -169,7 +170,13 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
             f"Choose a number from {majority} to {training_count}.",
         )
     warn_of_unproposed_settings(folder, training_count)
-    full = derive_timeouts(replace(_load_terms(folder, training_count), size=model_size))
+    may_mask = not explain_plain_study(
+        holds_out_sites=settings.leave_one_out, shares_local_models=settings.share_local_model
+    )
+    if settings.min_sites is not None:  # A run must be able to continue with that number.
+        with suppress(ConfigError):
+            may_mask = may_mask and _load_terms(folder, min_sites).masked
+    full = derive_timeouts(replace(_load_terms(folder, training_count, may_mask=may_mask), size=model_size))
     if min_sites < training_count and hides_only_sums(full.rule):
         raise ConfigError(
             "A table's masked sums need all sites, because the totals of two different sets of sites reveal one site.",
@@ -179,7 +186,9 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
     terms = {str(training_count): terms_text(full)}
     for count in range(min_sites, training_count):
         with suppress(ConfigError):  # Secure aggregation and some aggregation rules need more sites.
-            terms[str(count)] = terms_text(replace(_load_terms(folder, count), **timing))
+            fewer = _load_terms(folder, count, may_mask=full.masked)
+            if fewer.masked == full.masked:
+                terms[str(count)] = terms_text(replace(fewer, **timing))
     tell = None if settings.share_results == "nothing" else settings.share_results
     runs = _plan_runs(settings, parameters, {site: store.names()[site] for site in sites}, now)
     last_start = max(now, runs[-1].not_before)
@@ -204,12 +213,22 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
         ) from None
 
 
+def explain_plain_study(*, holds_out_sites: bool, shares_local_models: bool) -> str:
+    """Return a sentence on why a study's plan rules out the default masks, or "" if it does not."""
+    if holds_out_sites:
+        return "The study compares models with and without each site, which can reveal that site's update anyway."
+    if shares_local_models:
+        return "The study shares each site's last update for evaluation."
+    return ""
+
+
 def _to_seconds(duration: str) -> int:
     return int(duration[:-1]) * _SECONDS_PER_UNIT[duration[-1]]
 
 
-def _load_terms(folder: ProjectDir, site_count: int) -> Manifest:
-    draft = load_project_draft_manifest(folder, [*map(placeholder_founder_address, range(1, site_count + 1))])
+def _load_terms(folder: ProjectDir, site_count: int, *, may_mask: bool = True) -> Manifest:
+    founders = [*map(placeholder_founder_address, range(1, site_count + 1))]
+    draft = load_project_draft_manifest(folder, founders, may_mask=may_mask)
     rule = rule_from_draft(draft.rule)
     unsupported = {
         "[rewards]": draft.rewards is not None,
@@ -319,7 +338,9 @@ def received_study_file_text(study: Study, names: Mapping[SiteId, str]) -> str:
     }
     if study.validation_sites:
         settings["validation_sites"] = [names[site] for site in study.validation_sites]
-    if 2 * ((min_sites := min(map(int, study.terms))) - 1) > len(study.training_sites(0)):
+    min_sites = min(map(int, study.terms))
+    follows_from_masks = min_sites == MIN_SITES_FOR_MASKS and parse_manifest(study.terms[str(min_sites)]).masked
+    if 2 * (min_sites - 1) > len(study.training_sites(0)) and not follows_from_masks:
         settings["min_sites"] = min_sites
     parameters = {json.dumps(run.params): run.params for run in study.runs}.values()
     runs = "".join(f"\n[[runs]]\n{format_toml(params)}" for params in parameters if params)
@@ -328,6 +349,8 @@ def received_study_file_text(study: Study, names: Mapping[SiteId, str]) -> str:
 
 def short_draft_text(terms: Manifest, name: str) -> str:
     """Return a `draft.toml` with the settings of `terms` that suit any number of sites and differ from the defaults."""
+    if has_default_masks(terms):  # They follow from the number of sites.
+        terms = without_masks(terms)
     unfounded = replace(terms, name=name[:64], contract=b"", transaction=b"", chain_id=0, agreement=(), rewards=None)
     document = parse_untrusted_toml(
         render(replace(strip_derived_manifest_fields(unfounded), rpc=(), bootstrap=(), settings=PeerSettings()))

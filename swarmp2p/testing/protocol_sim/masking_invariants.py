@@ -9,9 +9,13 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import Any
 
-from swarmp2p.core.chain_view import View
+from swarmp2p.core.actions import Action, SendUpdate
+from swarmp2p.core.chain_view import Member, View
+from swarmp2p.core.config import Config
 from swarmp2p.core.contract_model import ContractModel, MemberRecord, Reverted
+from swarmp2p.core.decisions import updates
 from swarmp2p.core.decisions.updates import LOST_UPDATE_DIGEST
+from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.mask_groups import (
     SecureAggregationGroup,
     groups_with_all_members_present,
@@ -203,6 +207,13 @@ def _reuse_old_mask_key(peer: SimPeer) -> Digest:
     )
 
 
+def _train_instead_of_giving_up(view: View, store: LocalState, config: Config, me: Member) -> list[Action]:
+    """Inject a bug: a member that has lost its unmasked update trains another one for the same closed round."""
+    wanted = _original_closed_round_actions(view, store, config, me)
+    gives_up = any(isinstance(action, SendUpdate) and action.digest == LOST_UPDATE_DIGEST for action in wanted)
+    return updates.decide_training(view, store, config, me, view.head) if gives_up else wanted
+
+
 def _get_mask_keys_ignoring_group_size(view: View, *_: object) -> dict[Address, Digest]:
     members = [member for index in iter_bits(view.wait_for) if (member := view.member_at(index)) is not None]
     return {member.address: member.mask_key for member in sorted(members, key=lambda member: member.address)}
@@ -223,6 +234,7 @@ def _rotate_key_and_lift_suspension(model: ContractModel, member: MemberRecord, 
 
 
 _original_new_mask_key, _original_transfer_member_to_key = actions.new_mask_key, ContractModel._transfer_to_key
+_original_closed_round_actions = updates._decide_secure_aggregation_round
 
 SECURE_AGGREGATION_MUTANTS = {
     "masked-again": Mutant(
@@ -231,7 +243,10 @@ SECURE_AGGREGATION_MUTANTS = {
     ),
     "old-key": Mutant(
         "a restarted member reuses the masking key of a lost update for a different update",
-        ((actions, "new_mask_key", _reuse_old_mask_key),),
+        (
+            (actions, "new_mask_key", _reuse_old_mask_key),
+            (updates, "_decide_secure_aggregation_round", _train_instead_of_giving_up),
+        ),
     ),
     "few": Mutant(
         "members accept a secure aggregation group with fewer than minUpdates members",

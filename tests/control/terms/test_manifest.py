@@ -66,6 +66,7 @@ apply = "elastic/1;alpha=0.5"
 max_abs = 1000
 [privacy]
 epsilon = 8
+results_by_site = true
 [rewards]
 token = "0x0707070707070707070707070707070707070707"
 policy = "weight"
@@ -214,7 +215,7 @@ def test_digest_covers_agreed_terms_but_not_local_settings() -> None:
         {"best_model_rule": "strict"},
         {"rewards": PAYS}, {"metric": replace(m.metric, maximize=False)},
         {"metric": replace(m.metric, min_delta=0.001)}, {"apply": "elastic/1;alpha=0.5"},
-        {"attachments": ("units=mg",)},
+        {"attachments": ("units=mg",)}, {"results_by_site": True},
         {"public": True}, {"public": False}, {"epsilon": 8.0}, {"metric": replace(m.metric, report="votes")},
         {"update_size": 9_000, "update_schema": b"\x06" * 32}, {"program": _raw_cid("program")},
     ):  # fmt: skip

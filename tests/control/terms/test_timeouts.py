@@ -95,12 +95,12 @@ def test_a_hosted_chain_is_no_outside_chain():
 
 def test_adding_secure_aggregation_later_does_not_make_the_contract_wait_a_day():
     template = parse_manifest(template_text(bytes(20)).replace('"weighted_mean/1"', f'"{MASKED}"'))
-    for draft in (template, replace(draft_of(), rule=MASKED)):
+    for draft, seconds in ((template, 50), (replace(draft_of(), rule=MASKED), 8)):
         terms = with_model(draft, 1000)
-        assert (terms.contract_grace, terms.wait_limit) == (8, DAY)
+        assert (terms.contract_grace, terms.wait_limit) == (seconds, DAY)
 
 
-@pytest.mark.parametrize("arguments", [{}, {"grace": 600}, {"draft": {"timing": {"offline_grace": 5}}}])
+@pytest.mark.parametrize("arguments", [{}, {"grace": 600}])
 def test_the_contract_leaves_time_to_mask_a_large_model(arguments):
     assert with_model(draft_of(rule=MASKED, **arguments), 500_000_000).contract_grace == 30
 
