@@ -16,7 +16,7 @@ from swarmp2p.peer.files.saved_models import list_saved_models
 pytestmark = pytest.mark.needs("sandbox")
 
 ROUNDS = 20
-FINGERPRINT_BYTES = 32
+BIAS_BYTES = 12
 HOLD = """\
 import time
 from pathlib import Path
@@ -28,9 +28,9 @@ def wait_while_held():
         time.sleep(0.1)
 
 """
-RECORD_WEIGHTS = f"""\
+RECORD_WEIGHTS = """\
             with open("results/trained", "ab") as trained:
-                trained.write(model[0].weight.detach().numpy().tobytes()[:{FINGERPRINT_BYTES}])
+                trained.write(model[2].bias.detach().numpy().tobytes())
 """
 
 
@@ -103,10 +103,7 @@ def test_four_sites_train_a_network_and_lose_two(tmp_path):
         assert "Secure aggregation shows" in (project.sites["south"].folder / "REVIEW.md").read_text()
         # A curious site keeps all that it receives.
         manifest = project.sites["south"].folder / "swarm.toml"
-        text = manifest.read_text()
-        manifest.write_text((text if "\n[local]\n" in text else f"{text}\n[local]\n").replace(
-            "\n[local]\n", f"\n[local]\nkeep_rounds = {4 * ROUNDS}\n"
-        ))  # fmt: skip
+        manifest.write_text(re.sub(r"(?m)^keep_rounds = \d+", f"keep_rounds = {4 * ROUNDS}", manifest.read_text()))
         for name in ("south", "east", "west"):
             project.run(name)
 
@@ -124,7 +121,7 @@ def test_four_sites_train_a_network_and_lose_two(tmp_path):
 
         for name in ("south", "west"):
             said = project.runs[name].ends()
-            assert float(re.search(r"its AUC is ([\d.]+\d)", said)[1]) > 0.95
+            assert float(re.search(r"loss is ([\d.]+\d)", said)[1]) < 0.5, "Guessing has a loss of 1.1."
         print(project.runs["south"].said, project.runs["north"].said)
         assert len(project.merges()) == ROUNDS
         assert project.merges()[-1] == 3
@@ -134,6 +131,7 @@ def test_four_sites_train_a_network_and_lose_two(tmp_path):
         homes = [project.sites[name].folder / "me" for name in ("north", "south", "west")]
         assert len({list_saved_models(home, "best")[0][0] for home in homes}) == 1
 
+        assert "no merge" not in project.sites["south"]("rounds")
         project.sites["south"]("report")
         report = project.sites["south"].folder / "report"
         assert all(name in (report / "sites.csv").read_text() for name in ("north", "south", "west"))
@@ -142,7 +140,7 @@ def test_four_sites_train_a_network_and_lose_two(tmp_path):
         files = {name: project.home_files(name) for name in project.sites}
         for author, site in project.sites.items():
             trained = (site.folder / "results/trained").read_bytes()
-            prints = re.findall(rb"(?s).{%d}" % FINGERPRINT_BYTES, trained)
+            prints = re.findall(rb"(?s).{%d}" % BIAS_BYTES, trained)
             holders = {name for name in files if any(each in file for file in files[name] for each in prints)}
             assert holders == {author}
         updates = [file for file in files["south"] if has_header(file, terms.update_schema)]
@@ -163,12 +161,12 @@ def test_two_remaining_sites_go_on_without_masks_only_by_consent(tmp_path):
         project.runs["east"].interrupt()
         east("leave", "swarm.toml")
         project.release()
-        project.wait(lambda: "needs the updates of 3 members" in run_in_process(south.folder, "status"))
-        print(run_in_process(south.folder, "status"))
+        project.runs["south"].until("needs the updates of 3 members")
+        assert "needs the updates of 3 members" in south("status")
 
         north("vote", "expel", f"0x{key_of(east.folder / 'me').address.hex()}")
         south("vote", "sign", "swarm.toml", project.runs["south"].until(r"vote sign (vote-\w+)`")[1])
-        project.wait(lambda: "barred" in run_in_process(north.folder, "audit").replace("xpelled", "barred"))
+        project.runs["north"].until("vote has passed")
         assert len(project.merges()) == merged
         project.runs["north"].interrupt()
         project.runs["north"] = north.start("open", "--without-masks")

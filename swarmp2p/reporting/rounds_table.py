@@ -91,6 +91,8 @@ def format_rounds_as_text(state: DashboardState) -> Iterable[str]:
     numbers = format_numbers("round", "contract round")
     yield f"{numbers}  {data['metric'][:12]:>12}  {'min … max':>19}  {'updates':>7}  {'seconds':>7}  model"
     for row in data["rounds"]:
+        if state.manifest.masked and not row["sealed_at"] and state.past.rounds[row["round"]].is_over:
+            continue  # The members only joined in this round, and the next one has their masked updates.
         values = sorted(row["metrics"].values())
         spread = f"{_format_metric(values[0])} … {_format_metric(values[-1])}" if len(values) > 1 else ""
         merged = len(row["updates"]) - len(row["excluded"])
