@@ -8,6 +8,7 @@ from hashlib import sha256
 import pytest
 
 from interop.support.cli_runner import Site, edit, run_in_process, tickets_of, wait_until
+from swarmp2p.common.file_names import CONTINUATION_PROPOSAL_FILE
 from swarmp2p.common.home import key_of
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.terms.manifest_file import load_manifest
@@ -170,9 +171,12 @@ def test_two_remaining_sites_go_on_without_masks_only_by_consent(tmp_path):
         assert len(project.merges()) == merged
         project.runs["north"].interrupt()
         project.runs["north"] = north.start("open", "--without-masks")
-        code = project.runs["south"].until(r"review (\S+) needs")[1]
+        project.runs["north"].until("to approve the terms")
+        # The first proposal still has east, until south's node has signed its revocation too.
+        proposal = south.folder / "me" / CONTINUATION_PROPOSAL_FILE
+        project.wait(lambda: proposal.exists() and "leaves out east" in proposal.read_text())
         assert project.terms("south").masked
-        assert "Every member will be able to read this site's updates" in south("accept", "--yes", code)
+        assert "Every member will be able to read this site's updates" in south("accept", "--yes")
 
         print(project.runs["south"].ends(), project.runs["north"].said)
         assert not project.terms("south").masked

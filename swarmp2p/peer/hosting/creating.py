@@ -214,8 +214,10 @@ async def continue_with_terms(setup: MemberSetup, experiment: str, change: Calla
         select_experiment(home.path, setup.manifest, None)
         draft = departure = None
         stays = trio.Event()
+        settings = NodeSettings.load(home.path)
+        listen = settings.listen_addresses(str(home.key.peer_id))  # The co-founders know only this port.
+        setup = replace(setup, options=replace(setup.options, listen=listen, announce=settings.announce))
         if current_experiment(home.path) != experiment:
-            settings = NodeSettings.load(home.path)
             terms = load_manifest(setup.manifest)
             start = await _find_unfinished_training(home, setup)
             departure = _Departure(terms, settings, False, start)
