@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 
-from swarmp2p.common.rule_spelling import normalize_rule_spelling
+from swarmp2p.common.rule_spelling import DEFAULT_DRAFT_RULE, normalize_rule_spelling
 from swarmp2p.control.terms.draft import KEY_BY_KEYWORD, Draft, Layer, Setting
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_schema import (
@@ -24,14 +24,13 @@ from swarmp2p.ml.merge.rule import strip_rule_whitespace_and_semicolon
 
 MIN_SITES_FOR_MASKS = 3
 """With two, each site could subtract its own update from the sum."""
-_DEFAULT_RULE = "weighted_mean"
-_MASKING_PARAMETERS = ("wire", "down", "range", "top", "group", "hides")
+_CODEC_PARAMETERS = ("wire", "down", "mask_bits", "range", "top", "group", "hides")
 
 
 def with_default_masks(draft: Draft, sites: int, files: Mapping[str, bytes]) -> Draft:
     """Return a draft with secure aggregation, unless it or the script's `files` need plain updates."""
     sites = draft.value("members", sites)
-    rule = draft.value("rule", _DEFAULT_RULE)
+    rule = draft.value("rule", DEFAULT_DRAFT_RULE)
     colluders = draft.value("colluders", colluders_by_default(sites))
     states_codec = draft.value("codec") or codec_of_rule(rule)
     if states_codec or _find_obstacle(draft, sites, files) or draft.value("min_updates", sites) < colluders + 2:
@@ -54,12 +53,17 @@ def explain_plain_updates(terms: Manifest, files: Mapping[str, bytes]) -> str:
 
 def without_masks(terms: Manifest) -> Manifest:
     """Return the terms of a masked swarm with plain updates. A default `min_updates` becomes that for plain updates."""
-    name, *parameters = _split(terms.rule)
-    rule = ";".join([name, *(each for each in parameters if each.partition("=")[0] not in _MASKING_PARAMETERS)])
+    rule = without_codec(terms.rule)
     min_updates = terms.min_updates
     if min_updates <= max(MIN_SITES_FOR_MASKS, terms.f + 2):
         min_updates = default_min_updates_to_merge(terms.initial_members, terms.f, rule)
     return replace(terms, rule=rule, min_updates=min_updates, results_by_site=None, update_size=0, update_schema=b"")
+
+
+def without_codec(rule: str) -> str:
+    """Return a rule without the parameters that select or configure its codec."""
+    name, *parameters = _split(rule)
+    return ";".join([name, *(each for each in parameters if each.partition("=")[0] not in _CODEC_PARAMETERS)])
 
 
 def has_default_masks(terms: Manifest) -> bool:
@@ -69,9 +73,9 @@ def has_default_masks(terms: Manifest) -> bool:
 
 def _find_obstacle(draft: Draft, sites: int, files: Mapping[str, bytes]) -> str:
     colluders = draft.value("colluders", colluders_by_default(sites))
-    rule = draft.value("rule", _DEFAULT_RULE)
+    rule = draft.value("rule", DEFAULT_DRAFT_RULE)
     if sites < MIN_SITES_FOR_MASKS:
-        return "Masks need three sites from the start, because each of two could subtract its own update from the sum."
+        return "They need three sites from the start."
     if sites < colluders + 2:
         return f"Masks could not hide one of {sites} sites from the {colluders} that the settings allow to collude."
     if any(
@@ -91,10 +95,8 @@ def _find_obstacle(draft: Draft, sites: int, files: Mapping[str, bytes]) -> str:
 
 def _can_mask(rule: str) -> bool:
     """Return whether the newest version of a rule is this one, and needs only the sum. Its codec is ignored."""
-    name, *parameters = _split(rule)
-    uncoded = [each for each in parameters if each.partition("=")[0] not in ("wire", "down")]
     try:
-        masked = rule_from_draft(_add_masks(";".join([name, *uncoded]), MIN_SITES_FOR_MASKS))
+        masked = rule_from_draft(_add_masks(without_codec(rule), MIN_SITES_FOR_MASKS))
         return masked.OF_THE_MEAN and masked.VERSION == rule_from_draft(rule).VERSION
     except ConfigError:  # An invalid rule is reported when the draft is built.
         return False

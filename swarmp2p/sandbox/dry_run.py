@@ -652,7 +652,7 @@ def simulate_swarm_with_script(
         elif has_default_masks(terms) or (not terms.founded and kind_of(program.files).has_default_masks):
             if not settings.get("leave_one_out"):  # A study that holds out sites has no masks.
                 draft = with_default_masks(draft.without("members"), members, program.files)
-            merge["rule"] = draft.document().get("merge", {}).get("rule", "weighted_mean")
+            merge["rule"] = draft.document()["merge"]["rule"]
             if uses_secure_aggregation(merge["rule"]):
                 settings["rule"] = merge["rule"]
 

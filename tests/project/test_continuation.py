@@ -88,9 +88,9 @@ def test_masks_end_only_with_an_approval_that_says_so(folder):
     with pytest.raises(ConfigError, match="has fixed"):
         propose(folder, rule="median/1")
     with pytest.raises(ConfigError, match="needs this site's approval"):
-        propose(folder)
+        propose(folder, rule="weighted_mean/1")
     assert review_continuation(folder, folder / "me", APPROVING)
     review = (folder / CONTINUATION_REVIEW_FILE).read_text()
     assert "Every member will be able to read this site's updates" in review
     assert "no longer only their sum" in review
-    assert propose(folder)
+    assert propose(folder, rule="weighted_mean/1")

@@ -1,5 +1,7 @@
 """Projects and studies mask from three sites on, unless a setting needs plain updates, which the review then names."""
 
+from dataclasses import replace
+
 import pytest
 
 from swarmp2p.control.terms.manifest_file import parse_manifest, render
@@ -88,9 +90,13 @@ def test_stated_masks_and_budgets_still_allow_only_sums_of_results(tmp_path, set
     assert resolve_evaluation_disclosure(terms, "table", False).level == "sums"
 
 
-def test_a_study_that_copies_a_masked_project_masks_by_its_own_number_of_sites(tmp_path):
+@pytest.mark.parametrize(
+    ("sites", "codec"), [(4, "wire=masked"), (4, "wire=masked;mask_bits=16"), (2, "wire=plain"), (2, "wire=int8")]
+)
+def test_a_study_that_copies_a_project_masks_by_its_own_number_of_sites(tmp_path, sites, codec):
     folder, _ = write_project(tmp_path)
-    (folder / "draft.toml").write_text(short_draft_text(load(folder, 4), "copy"))
+    founded = replace(load(folder, sites), rule=rule_from_draft(f"weighted_mean;{codec}").id)
+    (folder / "draft.toml").write_text(short_draft_text(founded, "copy"))
     assert [load(folder, sites).masked for sites in (2, 3)] == [False, True]
 
 

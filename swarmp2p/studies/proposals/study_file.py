@@ -26,8 +26,9 @@ from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
+from swarmp2p.ml.merge.codec_choice import codec_of_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.programs.default_masks import MIN_SITES_FOR_MASKS, has_default_masks, without_masks
+from swarmp2p.programs.default_masks import MIN_SITES_FOR_MASKS, has_default_masks, without_codec, without_masks
 from swarmp2p.programs.program_kinds import kind_of
 from swarmp2p.programs.project_dir import ProjectDir
 from swarmp2p.programs.study_parameters import expand_parameters
@@ -351,6 +352,9 @@ def short_draft_text(terms: Manifest, name: str) -> str:
     """Return a `draft.toml` with the settings of `terms` that suit any number of sites and differ from the defaults."""
     if has_default_masks(terms):  # They follow from the number of sites.
         terms = without_masks(terms)
+    elif codec_of_rule(terms.rule) == "int8":  # The model chooses it again, and stating it would rule out masks.
+        name, separator, parameters = without_codec(terms.rule).partition(";")
+        terms = replace(terms, rule=name.partition("/")[0] + separator + parameters)
     unfounded = replace(terms, name=name[:64], contract=b"", transaction=b"", chain_id=0, agreement=(), rewards=None)
     document = parse_untrusted_toml(
         render(replace(strip_derived_manifest_fields(unfounded), rpc=(), bootstrap=(), settings=PeerSettings()))
