@@ -92,10 +92,14 @@ def whole_resnet() -> Task:
     """Fine-tune every layer of ResNet-18 until the learning rate has fallen to zero."""
     import timm
 
-    def make_model() -> nn.Module:
-        return timm.create_model(IMAGE_MODEL, pretrained=True, num_classes=10, in_chans=1)
+    pretrained: Any = timm.create_model(IMAGE_MODEL, pretrained=True, in_chans=1)
 
-    return Task(*fashion.load("t10k"), make_model, rates={"momentum": 0.05}, rounds=12, schedule="cosine")
+    def make_model() -> nn.Module:
+        model: nn.Module = deepcopy(pretrained)
+        model.fc = nn.Linear(pretrained.num_features, 10)
+        return model
+
+    return Task(*fashion.load("t10k"), make_model, rates={"momentum": 0.03}, rounds=12, schedule="cosine")
 
 
 class _TextClassifier(nn.Module):
