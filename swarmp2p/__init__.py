@@ -54,15 +54,16 @@ if TYPE_CHECKING:
         SwarmWaiting,
         WrongChain,
     )
+    from swarmp2p.fleet.founder_home import FounderHome
     from swarmp2p.ml.case_scores import SampleScores
     from swarmp2p.ml.cases import ClassificationResults
     from swarmp2p.ml.privacy.budget import PrivacyBudget
     from swarmp2p.peer import BlockingSwarmPeer, Contribution, Event, Learner, Result, Round, Status, SwarmPeer
     from swarmp2p.peer.auto_learner import AutoLearner
     from swarmp2p.peer.events import MergedModel
-    from swarmp2p.peer.files.saved_models import load_weights
+    from swarmp2p.peer.files.saved_models import load_merged_model, load_weights
     from swarmp2p.peer.hosting.keywords import Terms
-    from swarmp2p.peer.hosting.membership_report import MemberInfo, Order
+    from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, ReleaseInfo
     from swarmp2p.peer.nested import BlockingNestedPeer, NestedPeer, Outer
     from swarmp2p.project.trained_model import load_model
     from swarmp2p.sandbox.script_api import register_checkpoint, run_learner
@@ -85,6 +86,7 @@ __all__ = [
     "Contribution",
     "Decision",
     "Event",
+    "FounderHome",
     "HomeLocked",
     "InvitationRefused",
     "Learner",
@@ -99,6 +101,7 @@ __all__ = [
     "PortInUse",
     "PrivacyBudget",
     "QuotaExceeded",
+    "ReleaseInfo",
     "Result",
     "Round",
     "SampleScores",
@@ -115,6 +118,7 @@ __all__ = [
     "TorchLearner",
     "WrongChain",
     "load_extra_state",
+    "load_merged_model",
     "load_model",
     "load_weights",
     "partition_indices",
@@ -144,6 +148,7 @@ _MODULE_BY_EXPORTED_NAME = (
         "TorchLearner": "swarmp2p.adapters.torch_learner",
         "register_checkpoint": "swarmp2p.sandbox.script_api",
         "load_extra_state": "swarmp2p.adapters.extra_state",
+        "load_merged_model": "swarmp2p.peer.files.saved_models",
         "load_model": "swarmp2p.project.trained_model",
         "load_weights": "swarmp2p.peer.files.saved_models",
         "run_statistics": "swarmp2p.statistics.analyses.program",
@@ -153,8 +158,9 @@ _MODULE_BY_EXPORTED_NAME = (
     }
     | dict.fromkeys(("BlockingNestedPeer", "NestedPeer", "Outer"), "swarmp2p.peer.nested")
     | {"split_patients": "swarmp2p.tables.patient_split"}
+    | {"FounderHome": "swarmp2p.fleet.founder_home"}
     | {"Decision": "swarmp2p.control.terms.pending_decisions"}
-    | dict.fromkeys(("MemberInfo", "Order"), "swarmp2p.peer.hosting.membership_report")
+    | dict.fromkeys(("MemberInfo", "Order", "ReleaseInfo"), "swarmp2p.peer.hosting.membership_report")
     | dict.fromkeys(("SwarmInfo", "swarm_info"), "swarmp2p.sandbox.script_info")
     | dict.fromkeys(("run_config", "partition_indices", "read_table"), "swarmp2p.sandbox.script_data")
     | dict.fromkeys(("SwarmCallback", "save_initial_model"), "swarmp2p.adapters.torch")

@@ -1,6 +1,7 @@
 """Runs the service on this machine, in a swarm with one other device: `python -m examples.service`."""
 
 import os
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -10,7 +11,19 @@ import uvicorn
 
 from examples.node.learner import MachineState
 from examples.node.simulate_readings import CSV_HEADER, readings
-from swarmp2p import BlockingSwarmPeer
+from swarmp2p import BlockingSwarmPeer, SwarmError
+
+ROUNDS_PER_RELEASE = 10
+
+
+def keep_releasing(founder: BlockingSwarmPeer) -> None:
+    """Release the first merged model, and then one about every ten rounds. A real founder would test it first."""
+    due = 1
+    with suppress(SwarmError):  # The founder has closed.
+        for candidate in founder.models():
+            if candidate.round >= due:
+                founder.release(f"round-{candidate.round}", candidate.cid)
+                due = candidate.round + ROUNDS_PER_RELEASE
 
 
 @contextmanager
@@ -23,6 +36,7 @@ def trial_swarm(folder: Path, rounds: int) -> Iterator[dict[str, str]]:
     with BlockingSwarmPeer.create(
         home=folder / "device", learner=learner, members=2, rounds=rounds, listen="127.0.0.1:0"
     ) as device:
+        threading.Thread(target=keep_releasing, args=[device], daemon=True).start()
         yield {
             "TICKET": device.ticket("service"),
             "SWARMP2P_HOME": str(folder / "service"),

@@ -24,17 +24,20 @@ from examples.node.learner import (
     predict_probabilities,
     require_plausible,
 )
-from swarmp2p import SwarmError, SwarmPeer, load_weights
+from swarmp2p import MergedModel, SwarmError, SwarmPeer, load_merged_model
 
 HOME = os.environ.get("SWARMP2P_HOME", "home")
+IS_MANUAL = "TICKET" not in os.environ and os.path.exists(os.environ.get("MANIFEST", "swarm.toml"))
+SERVED = os.environ.get("SERVE", "latest" if IS_MANUAL else "release")
+"""The models that answer requests. A swarm that was set up manually has no releases."""
 _log = logging.getLogger(__name__)
 
 
 def open_peer(learner: MachineState) -> AbstractAsyncContextManager[SwarmPeer]:
     """Join with a ticket, or with the files of a swarm that was set up manually."""
     listen = os.environ.get("LISTEN", "0.0.0.0:4801")
-    manifest = os.environ.get("MANIFEST", "swarm.toml")
-    if "TICKET" not in os.environ and os.path.exists(manifest):
+    if IS_MANUAL:
+        manifest = os.environ.get("MANIFEST", "swarm.toml")
         return SwarmPeer.open(
             manifest, invitation=os.environ.get("INVITATION"), home=HOME, learner=learner, listen=listen
         )
@@ -47,18 +50,22 @@ class Service:
 
     weights: dict[str, FloatArray] = field(default_factory=initial_model)
     """The model that answers requests. The learner has its own weights, which change during training."""
-    round: int | None = 0
-    """The round that merged the served model, 0 for the untrained model, or None if it is unknown."""
+    model: MergedModel | None = None
+    """The merged model that has those weights, or None while they are untrained."""
     peer: SwarmPeer | None = None
     error: str | None = None
 
+    def serve(self, model: MergedModel) -> None:
+        """Answer with another model from now on. This is the place for a test on the service's own data."""
+        self.weights = model.weights
+        self.model = model
+
     async def train(self) -> None:
-        """Take part in the swarm, and serve each merged model. After an error, the last model stays in service."""
+        """Take part in the swarm, and serve each release. After an error, the last model stays in service."""
         try:
             async with open_peer(await asyncio.to_thread(MachineState)) as self.peer:
-                async for merged in self.peer.models():
-                    self.weights = merged.weights
-                    self.round = merged.training_round
+                async for merged in self.peer.models(SERVED):
+                    self.serve(merged)
         except Exception as error:
             _log.exception("Training has failed")
             self.error = str(error)
@@ -71,8 +78,7 @@ service = Service()
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     """Train in a background task, so that the service also starts while the swarm cannot be reached."""
     try:
-        service.weights = load_weights(HOME, "latest")
-        service.round = None
+        service.serve(load_merged_model(HOME, SERVED))
     except SwarmError as error:
         _log.warning("Serving the untrained model. %s", error)
     async with asyncio.TaskGroup() as tasks:
@@ -92,15 +98,21 @@ class Reading(BaseModel):
 
 @app.post("/predict")
 async def predict(reading: Reading) -> dict[str, Any]:
-    """Return the probability of each state, and the round of the model that computed it."""
+    """Return the probability of each state, and the release, CID and round of the model that computed it."""
     values = np.array(reading.sensors)
-    if service.round != 0:  # The untrained model does not know the sensors' ranges.
+    model = service.model
+    if model is not None:  # The untrained model does not know the sensors' ranges.
         try:
             require_plausible(service.weights, values)
         except ValueError as error:
             raise HTTPException(422, str(error)) from None
     (probabilities,) = predict_probabilities(service.weights, values[np.newaxis])
-    return {"probabilities": dict(zip(STATES, probabilities.tolist(), strict=True)), "round": service.round}
+    return {
+        "probabilities": dict(zip(STATES, probabilities.tolist(), strict=True)),
+        "release": model and model.release,
+        "cid": model and str(model.cid),
+        "round": 0 if model is None else model.training_round,
+    }
 
 
 @app.get("/training")

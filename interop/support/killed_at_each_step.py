@@ -18,7 +18,7 @@ from swarmp2p.control.chain.rpc import RpcClient
 
 STEPS = Path(sys.argv.pop(1))
 PASSING = re.compile(
-    r"notices\.json|status\.json|/scratch/|/me/(output|sites)/|/content/|/models/merge-|/swarmp2p-|\.pyc"
+    r"notices\.json|status\.json|/scratch/|/me/(output|sites)/|/content/|/models/(merge|rounds)-|/swarmp2p-|\.pyc"
 )
 """Ignored files: those that record no progress, and the peer's own, which the chaos runs cover."""
 BY_CONTENT = re.compile(r"/tickets/|/papers/|accepted\.json|experiment\.json")

@@ -31,7 +31,7 @@ from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_weights
 from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.peer.auto_learner import AutoModel
 from swarmp2p.peer.events import Result, Round
-from swarmp2p.peer.files.saved_models import parse_model_kind
+from swarmp2p.peer.files.saved_models import names_release, parse_model_kind
 from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.ended_loops import has_end
@@ -380,7 +380,8 @@ class TrainingLoop:
             ConfigError: If `which` is invalid, or `path` cannot be written.
             ContentUnavailable: If the model is not stored locally and cannot be fetched.
         """
-        which = parse_model_kind(which, self._default_model)
+        if which is None or not names_release(which):
+            which = parse_model_kind(which, self._default_model)
         save_state_dict = getattr(self._model, "_save_state_dict", None)
         if save_state_dict is None or Path(path).suffix not in TORCH_PICKLE_SUFFIXES:
             return self._peer.export(path, which)

@@ -40,7 +40,7 @@ from swarmp2p.ml.merge.weights_description import (
     get_metadata,
     parse_json_object,
 )
-from swarmp2p.peer.files.saved_models import ModelKind, load_weights
+from swarmp2p.peer.files.saved_models import load_weights
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 
 _log = logging.getLogger(__name__)
@@ -101,12 +101,12 @@ def swarm_train(
 
 
 @simplify_user_facing_errors()
-def load_booster(path: str | Path, which: ModelKind | None = None) -> xgboost.Booster:
+def load_booster(path: str | Path, which: str | None = None) -> xgboost.Booster:
     """Load a swarm's XGBoost model. This needs neither the training data nor the parameters.
 
     Args:
         path: A member's home directory, or the `.safetensors` file of an exported model.
-        which: The home's `"best"` or `"latest"` model. The default is that of `load_weights`.
+        which: The home's `"best"` or `"latest"` model, or a release. The default is that of `load_weights`.
 
     Returns:
         The booster, which `save_model` writes in XGBoost's own format.

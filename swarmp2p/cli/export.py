@@ -33,7 +33,6 @@ from swarmp2p.programs.project_dir import DATA_DIR
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.core.training_summary import ModelSummary
-    from swarmp2p.peer.files.saved_models import ModelKind
     from swarmp2p.reporting.model_export import ExportedModel
 
 _MODEL_FILES_OF_PEER = (INITIAL_MODEL_FILE, "residual.safetensors")
@@ -55,12 +54,27 @@ _MODEL_FILES_OF_PEER = (INITIAL_MODEL_FILE, "residual.safetensors")
 )
 @click.option("--latest", is_flag=True, help="Export the latest model, which is the default in a swarm without an end.")
 @click.option("--best", is_flag=True, help="Export the best model, which is the default in any other swarm.")
+@click.option(
+    "--release",
+    is_flag=False,
+    flag_value="release",
+    metavar="[NAME]",
+    help="Export the release with this name, or the newest one. It may be from an earlier experiment.",
+)
 @click.option("--exact", is_flag=True, help="Export the exact totals of built-in analyses. They must not be published.")
 @options.json_output_option
 def export_command(
-    manifest: Path, home: Path, out: Path, out_dir: Path | None, latest: bool, best: bool, exact: bool, as_json: bool
+    manifest: Path,
+    home: Path,
+    out: Path,
+    out_dir: Path | None,
+    latest: bool,
+    best: bool,
+    exact: bool,
+    as_json: bool,
+    release: str | None = None,
 ) -> None:
-    """Write the swarm's best or latest model to a safetensors file.
+    """Write the swarm's best or latest model, or a release, to a safetensors file.
 
     The command reads only your home directory, so it needs no network and no running peer. It is also safe while your
     peer is running. The file has no state of the aggregation rule, and has tied tensors under all their names. It lacks
@@ -82,7 +96,7 @@ def export_command(
     from swarmp2p.ml.personal_layers import describe_missing_layers
     from swarmp2p.peer.files.role_file import KnownRoles
     from swarmp2p.peer.files.roster_file import read_roster_names
-    from swarmp2p.peer.files.saved_models import read_default_model
+    from swarmp2p.peer.files.saved_models import names_release, read_default_model
     from swarmp2p.peer.hosting.invitees import read_invitees
     from swarmp2p.reporting.fit_stage import read_file_stage
     from swarmp2p.reporting.fitted_model import read_model_warnings
@@ -93,10 +107,12 @@ def export_command(
         raise click.UsageError("Pass either --out or --out-dir.")
     if latest and best:
         raise click.UsageError("Pass either --latest or --best.")
-    terms = _load_terms(manifest, home)
+    if release is not None and (latest or best or not names_release(release)):
+        raise click.UsageError("Pass --release with the name of a release, and without --latest or --best.")
+    terms = _load_terms(manifest, home) if release is None else None
     require_existing_home(home)
     default = read_default_model(home) if terms is None else terms.default_model
-    kind: ModelKind = "latest" if latest else "best" if best else default
+    kind = release or ("latest" if latest else "best" if best else default)
     if out_dir is None:
         _refuse_to_overwrite_swarm_files(f"--out {out}", out, home, manifest.parent)
         path = validate_model_output_path(out)
@@ -137,10 +153,14 @@ def export_command(
         "contributions": [asdict(each) for each in contributions],
         "warnings": model_warnings,
     }
+    if model.release is not None:
+        body["release"] = model.release
     label = kind if model.is_best_judged else "latest"
     subject = f"an earlier {label} model" if model.missing_cid else f"the {label} model"
     if kind == "best" and model.is_best_judged is None:
         subject = "an earlier model" if model.missing_cid else "the swarm's model"
+    if model.release is not None:
+        subject = f"the release {model.release}"
     if out_dir is None and read_file_stage(expand_user(out)) not in (None, Stage.FINISHED):
         subject = "the model of an unfinished fit"
     print_result(
@@ -179,7 +199,7 @@ def _load_terms(manifest: Path, home: Path) -> "Manifest | None":
 
 
 def _export_directory(
-    home: Path, terms: "Manifest | None", kind: "ModelKind", directory: Path
+    home: Path, terms: "Manifest | None", kind: str, directory: Path
 ) -> tuple["ExportedModel", list[str]]:
     """Write the directory, and return the model and any warnings about it."""
     from swarmp2p.ml.pretrained_directory import ADAPTER_FILE, MODEL_FILE, write_pretrained_directory

@@ -98,7 +98,31 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 )
 @click.option("--stop", is_flag=True, help="Make the devices end the training.")
 @click.option(
-    "--rollback", is_flag=True, help="Make the devices continue from the best model instead of the latest one."
+    "--rollback",
+    is_flag=False,
+    flag_value="",
+    metavar="[RELEASE|best|good]",
+    help="Make the devices continue from a release, the best model, or the last good model, which they keep if the best "
+    "one collapses.  [default: good if half of the devices have one, and else best]",
+)
+@click.option("--release", metavar="NAME", help="Give a model this name, under which all devices keep it.")
+@click.option(
+    "--model",
+    metavar="best|latest|RELEASE|CID",
+    help="For --release: the model to name.  [default: the best one, or the latest in a swarm without an end]",
+)
+@click.option(
+    "--weight-limit",
+    "weight_limits",
+    type=(str, options.IntegerRange(0, 2**32 - 1)),
+    multiple=True,
+    metavar="DEVICE WEIGHT",
+    help="Change the limit on this device's aggregation weight, or with 0, lift it. May be repeated.",
+)
+@click.option(
+    "--delete-experiment",
+    metavar="NAME",
+    help="Make all devices delete this earlier experiment, with its models, releases and IPFS pins.",
 )
 @click.option(
     "--continue",
@@ -109,7 +133,9 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     metavar="[ROUNDS]",
     help="Make the devices continue a stopped swarm, for this many more rounds or up to its present limit.",
 )
-@click.option("--members", is_flag=True, help="List the devices with their states, and the progress of the orders.")
+@click.option(
+    "--members", is_flag=True, help="List the devices with their states, the progress of the orders, and the releases."
+)
 @click.option(
     "--experiment",
     metavar="NAME",
@@ -118,9 +144,10 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 )
 @click.option(
     "--start-from",
-    metavar="EXPERIMENT[:best]",
-    help="For a new --experiment: start from the latest or the best model of this earlier one. The first one is named "
-    "default. With this option, --validators or --rpc, the devices follow by themselves.",
+    metavar="EXPERIMENT[:best|:RELEASE]",
+    help="For a new --experiment: start from the latest or the best model of this earlier one, or from a release. The "
+    "first one is named default. If the draft's model has other classes or layers, whatever fits is copied. With this "
+    "option, --validators or --rpc, the devices follow by themselves.",
 )
 @click.option(
     "--recover",
@@ -132,9 +159,10 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 def fleet_command(
     names: tuple[str, ...], devices: int | None, home: Path, listen: tuple[str, ...], announce: tuple[str, ...],
     rpc: tuple[str, ...], validators: bool | None, revoke: tuple[str, ...], extend: float | None, stop: bool,
-    relay: tuple[str, ...] = (), mdns: bool = False, replace: tuple[str, ...] = (), rollback: bool = False,
+    relay: tuple[str, ...] = (), mdns: bool = False, replace: tuple[str, ...] = (), rollback: str | None = None,
     more_rounds: int | None = None, members: bool = False, experiment: str | None = None, start_from: str | None = None,
-    recover: bool = False, **ticket_options: Any,
+    recover: bool = False, release: str | None = None, model: str | None = None,
+    weight_limits: tuple[tuple[str, int], ...] = (), delete_experiment: str | None = None, **ticket_options: Any,
 ) -> None:  # fmt: skip
     """Create a swarm for edge devices, and issue their tickets.
 
@@ -146,38 +174,53 @@ def fleet_command(
     can stop it at any time, and run it again to resume. To add devices, run it with more names or a higher number, also
     while the node is running.
 
-    --revoke, --replace, --extend, --stop, --rollback and --continue give an order to the running node. All but --replace
-    wait for its effect. With --home, they and --members work from any directory, and for an app that calls
-    SwarmPeer.create.
+    --revoke, --replace, --extend, --weight-limit, --stop, --rollback, --continue, --release and --delete-experiment give an
+    order to the running node. All but --replace and --release wait for its effect. With --home, they, --members and new
+    tickets work from any directory, and for an app that calls SwarmPeer.create.
     """
     from swarmp2p.common.open_file_limit import raise_open_file_limit
     from swarmp2p.fleet.founder import FleetNodeOptions, add_tickets_to_running_fleet, can_start_node, plan_fleet
+    from swarmp2p.fleet.founder_home import open_founder_records
     from swarmp2p.fleet.orders import FleetOrders, OrderRequest
     from swarmp2p.fleet.tickets import TicketRequest
     from swarmp2p.peer import SwarmPeer
 
     folder, manifest, home = Path(), Path(MANIFEST_FILE), home.expanduser()
     request = TicketRequest([*names, *(f"device-{number + 1}" for number in range(devices or 0))], **ticket_options)
-    orders = OrderRequest(revoke, replace, extend, stop, rollback, more_rounds)
+    orders = OrderRequest(revoke, replace, extend, stop, rollback, more_rounds, weight_limits, delete_experiment)
+    if model is not None and release is None:
+        raise click.UsageError("--model needs --release.")
+    is_order = members or release is not None or orders != OrderRequest()
     node_options = FleetNodeOptions(listen, announce, rpc, validators, relay, experiment, mdns, start_from, recover)
-    if recover and not (members or orders != OrderRequest()) and not can_start_node(folder, home):
+    if recover and not is_order and not can_start_node(folder, home):
         _refuse_node_options()
         with unwrapped():
             trio.run(FleetOrders(choose_manifest(click.get_current_context()), home, echo).recover)
         return
-    if members or orders != OrderRequest():
+    if is_order:
         if request.names or node_options != FleetNodeOptions() or any(ticket_options.values()):
             raise click.UsageError("Orders and --members cannot be combined with devices or other options.")
-        if stop + rollback + (more_rounds is not None) > 1:
+        if stop + (rollback is not None) + (more_rounds is not None) > 1:
             raise click.UsageError("Pass only one of --stop, --rollback and --continue.")
         manifest = choose_manifest(click.get_current_context())
         with unwrapped():
             fleet = FleetOrders(manifest, home, echo)
+            if release is not None:
+                fleet.release(release, model)
             if orders != OrderRequest():
                 trio.run(fleet.give, orders)
             if members:
                 with use_chain(home, manifest):
                     trio.run(fleet.show_members)
+        return
+    has_tickets = bool(request.names or request.renew or request.seats)
+    if has_tickets and (elsewhere := _find_swarm_elsewhere(home)) is not None:
+        _refuse_node_options()
+        with unwrapped():
+            open_founder_records(elsewhere, home)
+            # A fleet's tickets stay in one place, but an app's home is no place to look for them.
+            is_app = elsewhere.parent == home.absolute()
+            add_tickets_to_running_fleet(folder if is_app else elsewhere.parent, elsewhere, home, request, echo)
         return
     if find_project(folder) is not None:
         raise ConfigError(
@@ -188,16 +231,29 @@ def fleet_command(
         try:
             arguments, node = plan_fleet(folder, home, request, node_options, output.print_message)
         except HomeLocked:
-            if not (request.names or request.renew or request.seats):
+            if not has_tickets:
                 raise
             _refuse_node_options()
-            add_tickets_to_running_fleet(folder, home, request, output.print_message)
+            add_tickets_to_running_fleet(folder, manifest, home, request, output.print_message)
             return
         raise_open_file_limit()
         create = partial(SwarmPeer.create, learner=None)
         run_with_safe_interrupts(
             open_peer_and_train_until_stopped, output, manifest, arguments, None, None, node, create
         )
+
+
+def _find_swarm_elsewhere(home: Path) -> Path | None:
+    """Return the manifest of the app or fleet that --home names, unless that is the one of this directory."""
+    from swarmp2p.peer.hosting.home_description import find_manifest
+    from swarmp2p.peer.hosting.node_settings import INVITATION_FILE
+
+    is_named = click.get_current_context().get_parameter_source("home") is ParameterSource.COMMANDLINE
+    # A key that has only been used with the manual commands can still found a fleet here.
+    if not is_named or Path(MANIFEST_FILE).exists() or not (home / INVITATION_FILE).exists():
+        return None
+    found = find_manifest(home)
+    return None if found is None or found.resolve() == Path(MANIFEST_FILE).resolve() else found
 
 
 def _refuse_node_options() -> None:

@@ -3,7 +3,8 @@
 import time
 
 from swarmp2p.control.audit.record import Record
-from swarmp2p.core.chain_view import Member, View
+from swarmp2p.control.audit.record_file import RecordMissing
+from swarmp2p.core.chain_view import Member, RoundResult, View
 from swarmp2p.core.config import Config
 from swarmp2p.core.contract_events import Acquitted, Enrolled, Expelled, KeyNamed, Updated
 from swarmp2p.core.contract_state import OwnersByNodeKey
@@ -45,6 +46,14 @@ class RecordedContract:
 
     async def config(self) -> Config:
         return self._history.config
+
+    async def result(self, round_: int) -> RoundResult:
+        """Return the result of a round that has merged. Raise `RecordMissing` if the record lacks it."""
+        if round_ not in self._history.results:
+            raise RecordMissing(
+                f"The local record has no model of round {round_}.", "Try again when the blockchain answers."
+            )
+        return self._history.results[round_]
 
     async def domain(self) -> bytes:
         return self._history.domain

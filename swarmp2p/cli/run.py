@@ -494,7 +494,7 @@ async def open_peer_and_train_until_stopped(
 
 
 async def _keep_latest_model(peer: "SwarmPeer", path: Path) -> None:
-    async for _ in peer._watch(path, "latest"):
+    async for _ in peer._watch(path, None):
         pass  # Each round already has its line of output.
 
 

@@ -34,7 +34,6 @@ from swarmp2p.core.types import NO_ADDRESS, Address, Phase, VoteKind, iter_bits
 from swarmp2p.programs.project_dir import TRAINING_SCRIPT_VERSIONS_DIR, ProjectDir
 
 if TYPE_CHECKING:
-    from swarmp2p.control.chain.contract import SwarmContract
     from swarmp2p.control.terms.ballot import Ballot
     from swarmp2p.control.terms.document_store import BallotAndInvitationStore, BallotOrInvitation
     from swarmp2p.control.terms.manifest import Manifest
@@ -139,8 +138,8 @@ def rollback(round: int) -> _VoteProposalFields:
     ROUND is the contract's number for the round, and round 0 is the contract's initial model. Where it differs from the
     round of the training, `swarmp2p rounds` shows both, and the proposal names both.
 
-    The rollback is executed by a peer that still stores that model. By default, peers store only the latest model and
-    the best model. To keep earlier models too, set keep_rounds under [local] in swarm.toml.
+    Only a member that still stores that model can propose the rollback, and its peer executes it. By default, peers
+    store only the latest model and the best model. To keep earlier ones too, set keep_rounds under [local] in swarm.toml.
     """
     return _VoteProposalFields(VoteKind.ROLLBACK, arg=round)
 
@@ -421,7 +420,7 @@ def _has_initial_model_file(manifest: Path, terms: "Manifest") -> bool:
     return False
 
 
-async def _require_rollback_target_available(home: Path, contract: "SwarmContract", round_: int) -> None:
+async def _require_rollback_target_available(home: Path, contract: ContractReader, round_: int) -> None:
     """Check that the model to roll back to, which `round_` produced, is available. Round 0 stands for the initial
     model.
 
@@ -487,6 +486,13 @@ def _propose_vote(manifest: Path, home: Path, out: Path | None, days: float, req
             arg,
             config.contracts,
         )
+        is_pending = any(is_rollback(each) and each.vote.arg == arg for each in store.documents().values())
+        if (
+            request.kind is VoteKind.ROLLBACK
+            and not is_pending
+            and (arg or not _has_initial_model_file(manifest, terms))
+        ):
+            await _require_rollback_target_available(home, contract, arg)
         ballots = select_ballots_to_sign_for_proposal(
             Ballot(terms.chain_id, terms.contract, vote), store.documents().values(), now, days * SECONDS_PER_DAY
         )

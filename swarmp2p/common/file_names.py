@@ -21,3 +21,5 @@ STUDIES_ONLY_HINT = (
 )
 CONTINUATION_PROPOSAL_FILE = "continuation.json"
 """The file in a project's home in which the running node leaves the review of another contract for `swarmp2p accept`."""
+VOCABULARY_FILE = "vocabulary.json"
+"""The tokens of a founder's model, whose header has only their digest."""

@@ -161,11 +161,11 @@ class CrashRecoveryJournal(SqliteStoreBase):
         """Record the result of validating a global model on this peer's own data."""
         self._set_row("report", report.head, b"", report.metric, int(report.flags))
 
-    def report(self) -> ModelValidationReport | None:
+    def report(self, salt: bytes | None = None) -> ModelValidationReport | None:
         """Return the last recorded result of validating a global model on this peer's own data, or None if there is
-        none.
+        none. `salt` selects another swarm than the open one.
         """
-        row = self._get_row("report")
+        row = self._get_row("report", salt)
         return ModelValidationReport(head=row[0], metric=row[2], flags=ValidationReportFlag(row[3])) if row else None
 
     def set_retained_files(self, files: Iterable[Digest], manifest_digest: Digest | None = None) -> None:
@@ -192,6 +192,17 @@ class CrashRecoveryJournal(SqliteStoreBase):
                 for row in self._db.execute(query, (f"{_RETAINED_FILE_DB_KEY_PREFIX}%", f"%{self._swarm_suffix}"))
             }
 
+    def forget_swarm(self, salt: bytes) -> None:
+        """Delete a swarm's update and report, and no longer retain its files."""
+        with self._transaction(flush=True) as db:
+            db.execute("DELETE FROM own WHERE name LIKE ?", (f"%{_make_per_swarm_db_key_suffix(salt)}",))
+
+    def retained_files(self) -> set[Digest]:
+        """Return the digests of the files that any swarm requires."""
+        with self._mutex:
+            rows = self._db.execute("SELECT digest FROM own WHERE name LIKE ?", (f"{_RETAINED_FILE_DB_KEY_PREFIX}%",))
+            return {row[0] for row in rows}
+
     def has_only_other_swarms(self, salt: bytes) -> bool:
         """Return whether the journal has entries of some swarm, but none of the one that `salt` identifies."""
         with self._mutex:
@@ -205,10 +216,11 @@ class CrashRecoveryJournal(SqliteStoreBase):
                 (name + self._swarm_suffix, digest, base, number, extra),
             )
 
-    def _get_row(self, name: str) -> tuple[bytes, bytes, int, int] | None:
+    def _get_row(self, name: str, salt: bytes | None = None) -> tuple[bytes, bytes, int, int] | None:
+        suffix = self._swarm_suffix if salt is None else _make_per_swarm_db_key_suffix(salt)
         with self._mutex:
             query = "SELECT digest, base, number, extra FROM own WHERE name = ?"
-            row: tuple[bytes, bytes, int, int] | None = self._db.execute(query, (name + self._swarm_suffix,)).fetchone()
+            row: tuple[bytes, bytes, int, int] | None = self._db.execute(query, (name + suffix,)).fetchone()
         return row
 
     def save(self, intent: str, nonce: int, raw: bytes) -> None:

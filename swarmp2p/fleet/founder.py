@@ -16,8 +16,7 @@ from swarmp2p.common.default_outputs import install_output, staging_path
 from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.file_names import BEST_MODEL_FILE, DRAFT_MANIFEST_FILE, INITIAL_MODEL_FILE, MANIFEST_FILE
 from swarmp2p.common.home import Home, key_of
-from swarmp2p.common.identity import Key
-from swarmp2p.control.chain.idempotency import open_verified_contract_client
+from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
@@ -25,6 +24,7 @@ from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.program import MIN_VALIDATORS
 from swarmp2p.core.errors import ConfigError, HomeLocked, SwarmError
 from swarmp2p.core.types import Phase
+from swarmp2p.fleet.founder_home import ask_contract
 from swarmp2p.fleet.tickets import FleetTickets, TicketRequest
 from swarmp2p.peer import Round, SwarmPeer
 from swarmp2p.peer.files.roster_file import RosterFile
@@ -153,27 +153,22 @@ def _review_draft(path: Path, stored: Manifest, home: Path) -> int | None:
 
 
 def add_tickets_to_running_fleet(
-    folder: Path, home: Path, request: TicketRequest, report: Callable[[str], None]
+    folder: Path, manifest: Path, home: Path, request: TicketRequest, report: Callable[[str], None]
 ) -> None:
-    """Issue tickets while the founder's node is running. That node accepts them at once.
+    """Issue tickets while the founder's node or app is running, and write their files to `folder`. They work at once.
 
     Raises:
         ConfigError: If the request is invalid, or the node has not published its address yet.
     """
     addresses: Sequence[str] = ()
     key, tickets = key_of(home), FleetTickets(folder, home, report)
-
-    async def read_addresses() -> Sequence[str]:
-        async with open_verified_contract_client(folder / MANIFEST_FILE, Key.generate()) as (contract, _):
-            return (await contract.addresses()).get(key.address, ())
-
-    if load_own_swarm(folder / MANIFEST_FILE, home, key.address):
-        addresses = trio.run(read_addresses)
+    if load_own_swarm(manifest, home, key.address):
+        addresses = trio.run(ask_contract, manifest, SwarmContract.addresses).get(key.address, ())
     if not addresses:
         raise ConfigError("The fleet's node is still starting.", "Try again once it has written the first tickets.")
     tickets.store(tickets.plan(request, has_validators=bool(NodeSettings.load(home).genesis)))
     tickets.offer_seats(request.seats)
-    tickets.write_files(load_manifest(folder / MANIFEST_FILE).name, key, addresses)
+    tickets.write_files(load_manifest(manifest).name, key, addresses)
 
 
 def _majority_of(devices: int) -> int:

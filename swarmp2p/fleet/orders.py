@@ -1,40 +1,39 @@
 """The options of `swarmp2p fleet` that give an order and report its effect, or list the members."""
 
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import trio
 
-from swarmp2p.common.home import key_of
-from swarmp2p.common.identity import KEY_FILE, Key
 from swarmp2p.common.liveness import running_since
 from swarmp2p.control.audit.record_tally import RecordTally
 from swarmp2p.control.chain.contract import SwarmContract
-from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.chain.interface import Control
-from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP
+from swarmp2p.control.terms.pending_decisions import describe_restoration
+from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP, Restoration
 from swarmp2p.control.validator.health import LOST_CHAIN_GUIDE, read_chain_health
 from swarmp2p.control.validator.program import MIN_VALIDATORS
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmWaiting
 from swarmp2p.core.training_summary import TrainingSummary
+from swarmp2p.fleet.founder_home import START_NODE_HINT, ask_contract, open_contract, open_founder_records
 from swarmp2p.fleet.tickets import FleetTickets
 from swarmp2p.peer.files.home_summary import read_training_summary
-from swarmp2p.peer.hosting.creating import load_own_swarm
-from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.home_description import describe_home
+from swarmp2p.peer.hosting import model_orders
 from swarmp2p.peer.hosting.membership_report import (
     MemberInfo,
     Order,
+    describe_collapse,
+    describe_release,
     describe_renewals,
+    find_order,
     list_members,
     list_orders,
+    list_releases,
     list_seats,
 )
-from swarmp2p.peer.hosting.migration import migrate_home
 from swarmp2p.peer.hosting.outdated_founder import (
     cancel_recovery,
     has_nothing_to_continue,
@@ -43,12 +42,10 @@ from swarmp2p.peer.hosting.outdated_founder import (
     outdated_error,
     read_missing_merge,
 )
-from swarmp2p.peer.hosting.stored_role import Role
 
 CONFIRMATION_TIMEOUT = 120.0
 """Seconds for which the command waits for the devices. The order stands afterward too."""
 _POLL_INTERVAL = 0.5
-_START_NODE_HINT = "Start the founder's node with `swarmp2p fleet` or its app"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,60 +56,44 @@ class OrderRequest:
     replace: Sequence[str] = ()
     extend: float | None = None
     stop: bool = False
-    rollback: bool = False
+    rollback: str | None = None
+    """The model to return to, or "" for the default."""
     more_rounds: int | None = None
     """The rounds by which to continue a stopped swarm, or 0 for its present limit."""
+    weight_limits: Sequence[tuple[str, int]] = ()
+    """Devices with their new limits, where 0 stands for none."""
+    delete_experiment: str | None = None
 
     @property
     def action(self) -> str | None:
-        return STOP if self.stop else ROLLBACK if self.rollback else None if self.more_rounds is None else CONTINUE
+        if self.stop:
+            return STOP
+        if self.rollback is not None:
+            return ROLLBACK
+        return None if self.more_rounds is None else CONTINUE
 
 
 class FleetOrders:
     """The fleet whose founder has the manifest `path` and the directory `home`. Raises `ConfigError` if there is none."""
 
     def __init__(self, path: Path, home: Path, report: Callable[[str], None]) -> None:
-        if not (home / KEY_FILE).exists():
-            raise ConfigError(
-                f"The home directory {home} has no key, so it is not that of a fleet's founder.",
-                "Pass the --home with which you started `swarmp2p fleet`.",
-            )
-        if describe_home(home, path).role is Role.TICKET_HOLDER:
-            raise ConfigError(
-                f"The member in {home} has joined with a ticket, and only the founder manages the members.",
-                "Run the command with the founder's --home.",
-            )
-        key = key_of(home)
-        if (manifest := load_own_swarm(path, home, key.address)) is None:
-            raise ConfigError(f"There is no {path} here.", "Run the command in the fleet's directory.")
+        self._records, self._manifest = open_founder_records(path, home)
         self._path = path
         self._home = home
-        self._manifest = manifest
         self._report = report
-        self._records = FounderRecords(home, key)
-        migrate_home(home, self._records, manifest.contract)
         self._tickets = FleetTickets(path.parent, home, report)
 
-    @asynccontextmanager
-    async def _open_contract(self) -> AsyncIterator[SwarmContract]:
-        async with open_verified_contract_client(self._path, Key.generate()) as (contract, _):
-            yield contract
-
     async def _read_view(self) -> View:
-        try:
-            async with self._open_contract() as contract:
-                return await contract.state()
-        except ChainUnreachable:
-            raise ChainUnreachable("The fleet's blockchain does not answer.", f"{_START_NODE_HINT}.") from None
+        return await ask_contract(self._path, SwarmContract.state)
 
     async def show_members(self) -> None:
-        """Print the members and the orders."""
+        """Print the members, the orders and the releases."""
         view = await self._read_view()
         tickets = self._records.tickets.all()
         roster = self._records.roster.current
         has_validators = self._records.has_validators
         members = list_members(roster, self._manifest, view, time.time(), tickets, has_validators=has_validators)
-        async with self._open_contract() as contract:  # The record can lag behind the chain.
+        async with open_contract(self._path) as contract:  # The record can lag behind the chain.
             tally = await RecordTally(self._home, self._manifest).read(view, contract.rpc)
         summary = read_training_summary(self._home, self._manifest, view, tally)
         for line in _format_members(members, summary):
@@ -120,8 +101,16 @@ class FleetOrders:
         for order in list_orders(roster, self._manifest, summary):
             if order.action != "revoke" or order.waits_for:
                 self._report(str(order))
+        for line in (*map(str, list_releases(roster, self._manifest)), describe_collapse(roster, self._manifest)):
+            if line:
+                self._report(line)
         if (health := read_chain_health(self._home)) and (health.stalled or (health.validators and health.spare < 0)):
             self._report(" ".join([*health.describe(), "Until it continues, nobody can join, vote or train."]))
+
+    def release(self, name: str, which: str | None) -> None:
+        """Store a release for the founder's node, which passes it on."""
+        release = model_orders.release_model(self._records, self._manifest, name, which)
+        self._report(str(describe_release(release, self._records.roster.current, self._manifest)))
 
     async def give(self, request: OrderRequest) -> None:
         """Store orders for the founder's node, and wait until the chain shows their effect.
@@ -133,6 +122,7 @@ class FleetOrders:
         seats_before = self._count_seats()
         removes_needed_validator = self._is_chain_dependent_on([*request.revoke, *request.replace])
         await self._store(request)
+        given = self._records.roster.current.open_order(self._manifest.contract)
         if removes_needed_validator:
             self._report(
                 "The blockchain needs a validator that this order removes, and waits for it to hand over. If that device "
@@ -147,7 +137,7 @@ class FleetOrders:
                 f"offline. {remedy}"
             )
         try:
-            async with self._open_contract() as contract:
+            async with open_contract(self._path) as contract:
                 if request.replace:
                     await self._write_tickets(contract, request.replace)
                 pending = await self._wait_for_effect(contract, request)
@@ -155,7 +145,7 @@ class FleetOrders:
             if request.action not in (CONTINUE, ROLLBACK) or not self._has_next_part():
                 raise SwarmWaiting(
                     "The order is stored, but the fleet's blockchain does not answer.",
-                    f"{_START_NODE_HINT}, which passes the order on{' and writes the new ticket' * bool(request.replace)}.",
+                    f"{START_NODE_HINT}, which passes the order on{' and writes the new ticket' * bool(request.replace)}.",
                 ) from None
             pending = []  # The founder restarts its chain for a handover.
         if cancelled := [order for order in pending if order.state == "cancelled"]:
@@ -172,7 +162,14 @@ class FleetOrders:
             self._report(f"Revoked {name}.")
         if request.extend is not None:
             self._report(f"All memberships last for at least {request.extend:g} more days.")
-        if request.action is not None:
+        for name, limit in request.weight_limits:
+            self._report(
+                f"The weight of {name} counts at most {limit}." if limit else f"The weight of {name} has no limit."
+            )
+        if isinstance(given, Restoration) and request.action == ROLLBACK:
+            target = describe_restoration(given, self._records.roster.current).removeprefix("return ")
+            self._report(f"The swarm has returned {target}.")
+        elif request.action is not None:
             effects = {STOP: "has stopped", ROLLBACK: "has returned to its best model", CONTINUE: "continues"}
             self._report(f"The swarm {effects[request.action]}.")
 
@@ -193,9 +190,7 @@ class FleetOrders:
         home = self._home
         contract = self._manifest.contract
         if running_since(home) is None and read_missing_merge(home, contract) is None:
-            raise ConfigError(
-                "The members can report only to a running founder.", f"{_START_NODE_HINT}, and try again."
-            )
+            raise ConfigError("The members can report only to a running founder.", f"{START_NODE_HINT}, and try again.")
         self._report("Waiting for the devices.")
         order_recovery(home)  # With the order in place, the founder and the devices have nothing to warn of.
         try:
@@ -219,9 +214,12 @@ class FleetOrders:
 
     async def _store(self, request: OrderRequest) -> None:
         records, contract = self._records, self._manifest.contract
-        records.require_known_names([*request.revoke, *request.replace])
-        if request.rollback:
-            records.roll_back(contract, await self._read_view(), self._manifest.contracts)
+        records.require_known_names([*request.revoke, *request.replace, *(name for name, _ in request.weight_limits)])
+        if request.delete_experiment is not None:
+            model_orders.delete_experiment(records, self._manifest, request.delete_experiment)
+        if request.rollback is not None:
+            view = await self._read_view()
+            model_orders.roll_back(records, self._manifest, view, request.rollback or None, leaving=request.revoke)
         elif request.more_rounds is not None:
             records.continue_for(contract, await self._read_view(), request.more_rounds or None)
         elif request.stop:
@@ -231,6 +229,8 @@ class FleetOrders:
             records.replace(name)
         if request.extend is not None:
             records.extend(request.extend)
+        for name, limit in request.weight_limits:
+            records.limit_weight(name, limit or None)
 
     async def _write_tickets(self, contract: Control, names: Sequence[str]) -> None:
         key = self._records.key
@@ -249,15 +249,25 @@ class FleetOrders:
         with trio.move_on_after(CONFIRMATION_TIMEOUT):
             while any(order.waits_for for order in self._find_open_orders(request, view)):
                 view = await contract.wait_for_change(view, _POLL_INTERVAL)
+        if request.delete_experiment is not None:
+            deletion = find_order(self._list_orders(view), "delete", request.delete_experiment)
+            for line in filter(None, [str(deletion) if deletion.state == "done" else "", deletion.remains]):
+                self._report(line)
         return self._find_open_orders(request, view)
 
-    def _find_open_orders(self, request: OrderRequest, view: View) -> list[Order]:
+    def _list_orders(self, view: View) -> list[Order]:
         roster = self._records.roster.refresh()
-        summary = read_training_summary(self._home, self._manifest, view)
-        orders = list_orders(roster, self._manifest, summary)
+        return list_orders(roster, self._manifest, read_training_summary(self._home, self._manifest, view))
+
+    def _find_open_orders(self, request: OrderRequest, view: View) -> list[Order]:
+        orders = self._list_orders(view)
         given = [order for order in orders if order.member in request.revoke]
+        given += [find_order(orders, "limit", name) for name, _ in request.weight_limits]
+        if request.delete_experiment is not None:
+            given.append(find_order(orders, "delete", request.delete_experiment))
         if request.extend is not None:
-            given.append(describe_renewals(roster, self._manifest, summary))
+            summary = read_training_summary(self._home, self._manifest, view)
+            given.append(describe_renewals(self._records.roster.current, self._manifest, summary))
         actions = {request.action, RETURN} if request.action in (ROLLBACK, CONTINUE) else {request.action}
         given += [order for order in orders if order.action in actions][-1:]
         return [order for order in given if order.state != "done"]

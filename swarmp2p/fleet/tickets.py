@@ -7,6 +7,7 @@ from pathlib import Path
 from multiaddr import Multiaddr
 
 from swarmp2p.common.default_outputs import is_foreign_text, move_aside
+from swarmp2p.common.file_names import MANIFEST_FILE
 from swarmp2p.common.files import write_atomically
 from swarmp2p.common.git_ignore import keep_secrets_out_of_git
 from swarmp2p.common.home import key_of
@@ -144,10 +145,12 @@ class FleetTickets:
         if not usable:
             return
         addresses = [format_host_port(*endpoint) for endpoint in endpoints]
+        is_app = (self._home / MANIFEST_FILE).exists()
+        usage = "pass its path to join()." if is_app else "run there: swarmp2p run MODULE:LEARNER --ticket FILE"
         days_left = min(tickets[name].last_day for name in usable) - current_unix_day()
         self._report(
             f"The tickets of {_list_names(usable)} are in {self._files}/. Use them within {days_left} days. Copy "
-            f"each file to its device over a trusted channel, and run there: swarmp2p run MODULE:LEARNER --ticket FILE"
+            f"each file to its device over a trusted channel, and {usage}"
         )
         if relays := read_relays(self._home):
             names = " or ".join(format_host_port(*relay.endpoints[0]) for relay in relays)
@@ -170,7 +173,8 @@ def _require_limits_apply(request: TicketRequest, named: Sequence[IssuedInvitati
             kind = "new tickets without a seat" if option == "--days" else "new tickets"
             raise ConfigError(
                 f"{option} applies only to {kind}, and this command issues none.",
-                f"Omit {option}, or replace an unused ticket with --renew NAME.",
+                f"Omit {option}, or replace an unused ticket with --renew NAME."
+                + (" To change a member's limit, pass --weight-limit NAME WEIGHT." if option == "--max-weight" else ""),
             )
 
 

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from concurrent.futures import Future, wait
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any, ClassVar, Literal, NotRequired, Self, TypedDict, Unpack
+from typing import Any, ClassVar, NotRequired, Self, TypedDict, Unpack
 
 from multiformats import CID
 
@@ -27,7 +27,7 @@ from swarmp2p.core.types import Address, VoteKind
 from swarmp2p.ml.merge.tensors import ArrayFramework
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
-from swarmp2p.peer.hosting.membership_report import MemberInfo, Order
+from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, ReleaseInfo
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.options import DEFAULT_PEER_DATA_DIR, LearnerAndOpenKeywords, OpenKeywords
 from swarmp2p.peer.runtime.executor_cancellation import raise_if_awaiting_task_cancelled
@@ -280,13 +280,59 @@ class BlockingSwarmPeer:
         """
         return self._query_peer(SwarmPeer.stop_swarm)
 
-    def roll_back(self) -> Order:
-        """Make the members vote to continue from the best model. See `SwarmPeer.roll_back`.
+    def roll_back(self, to: str | None = None) -> Order:
+        """Make the members continue from an earlier model. See `SwarmPeer.roll_back`.
+
+        Args:
+            to: The name of a release, "best", or "good" for the last good model.
 
         Returns:
             The order's present state.
         """
-        return self._query_peer(SwarmPeer.roll_back)
+        return self._query_peer(lambda peer: peer.roll_back(to))
+
+    def release(self, name: str, which: str | CID | None = None) -> ReleaseInfo:
+        """Give a merged model a name, under which all members keep it. See `SwarmPeer.release`.
+
+        Args:
+            name: The name, which never changes its model.
+            which: "best", "latest", an earlier release, or the CID of the model that `models` has yielded last.
+
+        Returns:
+            The release.
+        """
+        return self._run_in_trio(lambda: self._peer.release(name, which))
+
+    def releases(self) -> list[ReleaseInfo]:
+        """List the releases that this member knows. See `SwarmPeer.releases`.
+
+        Returns:
+            The releases, with the newest one last.
+        """
+        return self._query_peer(SwarmPeer.releases)
+
+    def delete_experiment(self, name: str) -> Order:
+        """Make all members delete an earlier experiment. See `SwarmPeer.delete_experiment`.
+
+        Args:
+            name: The experiment's name.
+
+        Returns:
+            The order's present state.
+        """
+        return self._query_peer(lambda peer: peer.delete_experiment(name))
+
+    def limit_weight(self, name: str, max_weight: int | None) -> Order:
+        """Raise or lower the limit on a member's weight. See `SwarmPeer.limit_weight`.
+
+        Args:
+            name: The name on the member's ticket.
+            max_weight: The new limit, or None for none.
+
+        Returns:
+            The order's present state.
+        """
+        return self._query_peer(lambda peer: peer.limit_weight(name, max_weight))
 
     def continue_swarm(self, rounds: int | None = None) -> Order:
         """Make the members continue a stopped swarm. See `SwarmPeer.continue_swarm`.
@@ -370,13 +416,11 @@ class BlockingSwarmPeer:
         """
         return self._iterate_blocking(self._peer.rounds())
 
-    def models(
-        self, which: Literal["latest", "best"] = "latest", *, framework: ArrayFramework | None = None
-    ) -> Iterator[MergedModel]:
+    def models(self, which: str | None = None, *, framework: ArrayFramework | None = None) -> Iterator[MergedModel]:
         """Iterate over the current merged model and each later one, until the swarm stops. See `SwarmPeer.models`.
 
         Args:
-            which: "latest" or "best".
+            which: "latest", "best", "release" for each newest release, or a release's name.
             framework: "numpy" or "torch". The default is the learner's kind of array.
 
         Returns:
@@ -579,7 +623,8 @@ class BlockingSwarmPeer:
 
         Args:
             path: The destination file.
-            which: The model to write, `"best"` or `"latest"`. By default, the same one as in `load_weights`.
+            which: "best", "latest", "release" for the newest release, or a release's name. By default, the same model
+                as in `load_weights`.
 
         Returns:
             The path of the written file.

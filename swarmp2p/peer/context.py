@@ -228,9 +228,15 @@ class Context:
 
     def public_digests(self) -> set[Digest]:
         """Return the hashes of the models that IPFS nodes outside the swarm may fetch: the latest merged model, the
-        best model and the initial model, but never a member's update.
+        best model, the initial model and the releases, but never a member's update or a private experiment's release.
         """
-        return {self.view.head, self.view.best, self.config.genesis}
+        roster = self.site.roster.current
+        releases = (
+            bytes.fromhex(release.digest)
+            for release in roster.releases.values()
+            if release.is_public or roster.first_part(release.contract) == roster.first_part(self.manifest.contract)
+        )
+        return {self.view.head, self.view.best, self.config.genesis, *releases}
 
     def monotonic_time(self) -> float:
         """Return the seconds on the peer's monotonic clock, by which `decide_peer_actions` measures time."""

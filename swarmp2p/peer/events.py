@@ -104,9 +104,18 @@ class MergedModel(_CidReprMixin):
     """NumPy arrays or PyTorch tensors by name, which the caller may keep and change."""
     training_round: int | None = field(default=None, compare=False)
     """The round as results and commands count it, from the start of the training. It is None if it is unknown."""
+    release: str | None = field(default=None, compare=False)
+    """The release's name, if the model was asked for as a release."""
+
+    @property
+    def classes(self) -> list[str] | None:
+        """The names of the model's classes in the order of its outputs, or None if its founder has not stated them."""
+        text = getattr(self.weights, "metadata", {}).get("swarmp2p.classes")
+        return None if text is None else [*json.loads(text)]
 
     def __repr__(self) -> str:
-        return f"MergedModel(cid={self.cid}, round={self.round})"
+        release = "" if self.release is None else f", release={self.release!r}"
+        return f"MergedModel(cid={self.cid}, round={self.round}{release})"
 
 
 @accepts_older_pickles
@@ -209,6 +218,8 @@ class Status(_CidReprMixin, _JsonMixin):
     """
     sit_out_reason: str | None = None
     """Why this member has too few rows to send an update, and how it can consent, or None if it has enough."""
+    names: Mapping[str, str] = field(default_factory=dict, hash=False, compare=False)
+    """The name of each member by its address, in a swarm whose members have joined with tickets."""
 
     @property
     def actions(self) -> tuple[str, ...]:

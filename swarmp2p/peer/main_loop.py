@@ -309,7 +309,7 @@ class PeerMainLoop:
         )
         wanted = update_state_and_decide_actions(ctx, self._messages.inbox, settings=settings)
         self._follow_decision()
-        if self._retention.has_large_unpinned_model():
+        if self._retention.has_overdue_files():
             tasks.allow_repeat(act.Keep)
         next_decision_at = tasks.reconcile(wanted, after_keep=self._retention.actions_awaiting_space())
         with trio.move_on_after(max(0.0, next_decision_at - ctx.monotonic_time())):

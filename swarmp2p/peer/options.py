@@ -423,8 +423,13 @@ def describe_excessive_weight(weight: int, max_weight: int) -> tuple[str, str]:
     """Return the problem and the hint of the error for a weight that the member's invitation does not allow."""
     return (
         f"The aggregation weight {weight} exceeds the maximum of {max_weight} in this member's invitation.",
-        "Pass a smaller `weight`, or ask for an invitation with a larger --max-weight.",
+        "Pass a smaller `weight`, or ask for an invitation with a larger --max-weight. The founder of an app or a fleet "
+        "calls limit_weight() or runs `swarmp2p fleet --weight-limit`.",
     )
+
+
+class ExcessiveWeight(ConfigError):
+    """The error raised when a member starts with a weight that its invitation does not allow."""
 
 
 class AggregationWeightProvider:

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import trio
 
@@ -17,6 +18,7 @@ from swarmp2p.peer.evaluation.service import EvaluationService
 from swarmp2p.peer.events import Result, Round, Status
 from swarmp2p.peer.hosting.hosted_member import HostedMember
 from swarmp2p.peer.hosting.membership import Membership
+from swarmp2p.peer.hosting.membership_report import name_members
 from swarmp2p.peer.main_loop import PeerMainLoop
 from swarmp2p.peer.record.merged_models import MergedModels, load_final_model
 from swarmp2p.peer.runtime.round_stream import CompletedRoundStream
@@ -221,8 +223,9 @@ class Participation:
 
     def status(self) -> Status:
         """Return the status with the contract's own round numbers, which commands compare with the chain."""
-        return build_status(
-            self.context,
+        ctx = self.context
+        status = build_status(
+            ctx,
             running=self.main_loop.running_actions(),
             last_error=self.main_loop.current_error(),
             isolation_reasons=self._wait_log.isolation.reasons,
@@ -231,6 +234,9 @@ class Participation:
             unused_tickets=self._unused_tickets(),
             pending_orders=[] if self.membership is None else self.membership.describe_pending_orders(),
         )
+        names = {} if self.membership is None else name_members(ctx.site.roster.current, ctx.manifest)
+        named = (member for member in ctx.view.members if member.owner in names)
+        return replace(status, names={f"0x{member.address.hex()}": names[member.owner] for member in named})
 
     def result(self) -> Result:
         """Return the result of the stopped swarm."""

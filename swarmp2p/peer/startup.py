@@ -45,7 +45,6 @@ from swarmp2p.core.chain_view import View, place_among_trainers
 from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.errors import (
     ChainUnreachable,
-    ConfigError,
     HomeLocked,
     NotAMember,
     WrongChain,
@@ -92,6 +91,7 @@ from swarmp2p.peer.learner import LearnerThread, is_subprocess_learner
 from swarmp2p.peer.options import (
     AggregationWeightProvider,
     BatchesPerRoundProvider,
+    ExcessiveWeight,
     PeerOptions,
     describe_excessive_weight,
 )
@@ -533,7 +533,9 @@ async def _ensure_enrolled(
     # An observer has no weight, regardless of what its script declares.
     weight = max_weight if declared_weight is None or not max_weight else declared_weight
     if weight > max_weight:
-        raise ConfigError(*describe_excessive_weight(weight, max_weight))
+        if contract.account not in layers.roster.current.weight_limits:
+            raise ExcessiveWeight(*describe_excessive_weight(weight, max_weight))
+        weight = max_weight  # The founder has chosen this limit for the member, knowing its weight.
     if me is not None and is_member and weight <= me.max_weight:
         if (await read_multiaddrs(contract, [contract.account])).get(contract.account) == tuple(addresses):
             return view
@@ -569,6 +571,7 @@ async def restore_local_state(context: Context) -> None:
 
     def read() -> None:
         journal.open_swarm(context.view.salt)
+        context.files.leftovers = frozenset(content.digests())
         journal.sit_out_if_lost(context.view.round - int(context.view.phase is not Phase.MERGING))
         CompressionResidualStore(context.site.home.path).set_aside_if_damaged()
         update = journal.update()

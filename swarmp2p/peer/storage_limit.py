@@ -52,7 +52,10 @@ def has_room_for_receipts(peer: PeerState, site: Site) -> bool:
 
 def _count_spare_bytes(peer: PeerState, site: Site) -> int | None:
     limit = site.max_storage_mb
-    return None if limit is None else limit * 1_000_000 - bytes_always_needed(peer)
+    if limit is None:
+        return None
+    releases = {release.digest: release.size for release in site.roster.current.releases.values()}
+    return limit * 1_000_000 - bytes_always_needed(peer) - sum(releases.values())
 
 
 def _measure_receipts(site: Site) -> int:

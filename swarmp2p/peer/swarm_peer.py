@@ -26,11 +26,22 @@ from swarmp2p.ml.merge.tensors import ArrayFramework, validate_model_output_path
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status, StepHook
 from swarmp2p.peer.extension import Extension
-from swarmp2p.peer.files.saved_models import ModelKind, parse_model_kind, require_array_framework
+from swarmp2p.peer.files.saved_models import require_array_framework
+from swarmp2p.peer.hosting import model_orders
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, Terms, TicketKeywords
-from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_renewals, list_members, list_orders
+from swarmp2p.peer.hosting.membership_report import (
+    MemberInfo,
+    Order,
+    ReleaseInfo,
+    describe_release,
+    describe_renewals,
+    find_order,
+    list_members,
+    list_orders,
+    list_releases,
+)
 from swarmp2p.peer.hosting.restarts import StartMember, run_across_swarms
 from swarmp2p.peer.hosting.ticket_planning import format_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
@@ -272,7 +283,7 @@ class SwarmPeer:
             epsilon (float): The largest differential privacy budget that each member's training may spend
                 (docs/guides/training/privacy.md). By default, each member decides for itself.
             initial_model (str | Path): The safetensors file of the initial model. Defaults to the learner's weights.
-                With `start_from` and no learner, it only chooses the training method.
+                With `start_from` and no learner, it supplies the training method, and any layers that start anew.
             draft (str | Path | dict): Any other setting (docs/reference/configuration.md), as the path of a draft file
                 or as a dict such as `{"timing": {"merge_timeout": 900}}`. The other arguments take precedence over it.
             cofounders (list[str]): The names of other founders. A new swarm exists only once all of them have passed their
@@ -291,8 +302,9 @@ class SwarmPeer:
                 dots, dashes and underscores. A new name starts another swarm for the same members, who need no new
                 tickets. Defaults to the experiment that the home ran last, or to "default" in a new home.
             start_from (str | None): For a new `experiment`, an earlier one whose latest model becomes the initial model,
-                or "NAME:best" for its best one. Its best model, its contributions and the settings that were stated for
-                it carry over. With this argument or another blockchain, running members follow by themselves
+                or "NAME:best" or "NAME:RELEASE". Its best model, its contributions and the settings that were stated for
+                it carry over. If the learner has other classes, tokens or layers, whatever fits is copied. With this
+                argument or another blockchain, members follow by themselves once their learners fit
                 (docs/guides/operations/move-and-recover.md).
             recover (bool): Whether to continue from the members' newest model if they prove that this home is from an
                 older backup. Otherwise, the founder warns and waits for `swarmp2p fleet --recover`.
@@ -564,7 +576,7 @@ class SwarmPeer:
             The order's present state. `orders` shows its progress.
         """
         self._require_founder("revoke").revoke([name])
-        return [order for order in self.orders() if (order.action, order.member) == ("revoke", name)][-1]
+        return find_order(self.orders(), "revoke", name)
 
     def extend_memberships(self, days: float) -> Order:
         """Renew the present members' memberships. Only a founder can call this, and it works as `revoke` does.
@@ -590,18 +602,82 @@ class SwarmPeer:
         self._require_founder("stop_swarm").stop(self._ctx.manifest.contract)
         return self.orders()[-1]
 
-    def roll_back(self) -> Order:
-        """Make the members vote to continue from the best model. Only a founder can call this, as with `revoke`.
+    def roll_back(self, to: str | None = None) -> Order:
+        """Make the members continue from an earlier model. Only a founder can call this, as with `revoke`.
+
+        A release or the last good model also becomes the best model, and a release counts as the newest one again.
+
+        Args:
+            to: The name of a release, "best", or "good" for the last good model, which members keep if the best one
+                collapses for them. By default, it is "good" if at least half of the members have one, and else "best".
 
         Returns:
             The order's present state.
 
         Raises:
-            ConfigError: If the latest model is the best one, or the swarm has stopped.
+            ConfigError: If the latest model is the best one, the swarm has stopped, or no such release fits its model.
+            ContentUnavailable: If the founder does not hold that model.
         """
         ctx = self._ctx
-        self._require_founder("roll_back").roll_back(ctx.manifest.contract, ctx.view, ctx.config.contracts)
+        model_orders.roll_back(self._require_founder("roll_back"), ctx.manifest, ctx.view, to)
         return self.orders()[-1]
+
+    @runs_in_peer_thread
+    async def release(self, name: str, which: str | CID | None = None) -> ReleaseInfo:
+        """Give a merged model a name, under which all members keep it. Only a founder can call this, as with `revoke`.
+
+        Args:
+            name: The name, in up to 40 lowercase letters, digits, dots, dashes and underscores. It never changes its model.
+            which: "best", "latest", an earlier release, or the CID of the model that `models` has yielded last. By
+                default, it is the same model as in `load_weights`.
+
+        Returns:
+            The release.
+
+        Raises:
+            ConfigError: If the name is invalid, or stands for another model.
+            ContentUnavailable: If the founder does not hold that model.
+        """
+        records, ctx = self._require_founder("release"), self._ctx
+        held = await self._models.find_held(which)
+        fact = await trio.to_thread.run_sync(model_orders.release_model, records, ctx.manifest, name, which, held)
+        return describe_release(fact, records.roster.current, ctx.manifest)
+
+    def releases(self) -> list[ReleaseInfo]:
+        """List the releases that this member knows.
+
+        Returns:
+            The releases, with the newest one last.
+        """
+        return list_releases(self._ctx.site.roster.current, self._ctx.manifest)
+
+    def delete_experiment(self, name: str) -> Order:
+        """Make all members delete an earlier experiment, with its models, releases and IPFS pins. It works as `revoke` does.
+
+        Args:
+            name: The experiment's name. A first one without a name is "default".
+
+        Returns:
+            The order's present state, which says who has confirmed it and what remains.
+
+        Raises:
+            ConfigError: If the swarm is running that experiment, or has had none of that name.
+        """
+        model_orders.delete_experiment(self._require_founder("delete_experiment"), self._ctx.manifest, name)
+        return find_order(self.orders(), "delete", name)
+
+    def limit_weight(self, name: str, max_weight: int | None) -> Order:
+        """Raise or lower the limit on a member's weight. A larger weight then counts as the limit. It works as `revoke` does.
+
+        Args:
+            name: The name on the member's ticket, which need not have been used.
+            max_weight: The new limit, or None for none.
+
+        Returns:
+            The order's present state.
+        """
+        self._require_founder("limit_weight").limit_weight(name, max_weight)
+        return find_order(self.orders(), "limit", name)
 
     def continue_swarm(self, rounds: int | None = None) -> Order:
         """Make the members continue a stopped swarm. Only a founder can call this.
@@ -911,7 +987,8 @@ class SwarmPeer:
 
         Args:
             path: The destination file, which is replaced atomically.
-            which: The model to write, `"best"` or `"latest"`. By default, the same one as in `load_weights`.
+            which: "best", "latest", "release" for the newest release, or a release's name. By default, the same model
+                as in `load_weights`.
 
         Returns:
             The path of the written file.
@@ -936,7 +1013,8 @@ class SwarmPeer:
 
         Args:
             path: The destination file, which is replaced atomically.
-            which: The model to write, `"best"` or `"latest"`. By default, the same one as in `load_weights`.
+            which: "best", "latest", "release" for the newest release, or a release's name. By default, the same model
+                as in `load_weights`.
 
         Returns:
             The path of the written file.
@@ -948,7 +1026,7 @@ class SwarmPeer:
         return self._models.export(validate_model_output_path(path), self._models.select(which)).path
 
     def models(
-        self, which: Literal["latest", "best"] = "latest", *, framework: ArrayFramework | None = None
+        self, which: str | None = None, *, framework: ArrayFramework | None = None
     ) -> AsyncIterator[MergedModel]:
         """Iterate over the current merged model and each later one, also on a member that does not train.
 
@@ -956,7 +1034,9 @@ class SwarmPeer:
         does.
 
         Args:
-            which: "latest" for every merged model, or "best" for those that the members found to be an improvement.
+            which: "latest" for every merged model, "best" for those that the members found to be an improvement,
+                "release" for each newest release, or a release's name for that one alone. The default is "latest", but
+                like "best", it leaves out the first models of an experiment in which layers start anew.
             framework: "numpy" or "torch". The default is the learner's kind of array, or else as in `load_weights`.
 
         Returns:
@@ -968,7 +1048,7 @@ class SwarmPeer:
         """
         require_array_framework(framework)
         read = partial(self._models.read, framework)
-        return self._adapt_iterator(ModelIterator(self._models, parse_model_kind(which), read))
+        return self._adapt_iterator(ModelIterator(self._models, which, read))
 
     def watch_best(self, path: str | Path) -> AsyncIterator[BestModel]:
         """Iterate over the current best merged model and each later improvement.
@@ -988,9 +1068,9 @@ class SwarmPeer:
         """
         return self._watch(path, "best")
 
-    def _watch(self, path: str | Path, kind: ModelKind) -> AsyncIterator[BestModel]:
+    def _watch(self, path: str | Path, which: str | None) -> AsyncIterator[BestModel]:
         export = partial(self._models.export, validate_model_output_path(path))
-        return self._adapt_iterator(ModelIterator(self._models, kind, export))
+        return self._adapt_iterator(ModelIterator(self._models, which, export))
 
     def _adapt_iterator[ItemT](self, models: AsyncIterator[ItemT]) -> AsyncIterator[ItemT]:
         """Make an iterator that waits in trio usable from the caller's event loop."""

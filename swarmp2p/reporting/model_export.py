@@ -33,6 +33,7 @@ from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file, parse_cid
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.peer.files.personal_weights import find_personal_layers
+from swarmp2p.peer.files.release_files import find_stored_release, release_path
 from swarmp2p.peer.files.roster_file import read_earlier_training
 from swarmp2p.peer.files.saved_models import (
     MODEL_KINDS,
@@ -40,6 +41,8 @@ from swarmp2p.peer.files.saved_models import (
     explain_worse_saved_model,
     find_served_models,
     list_saved_models,
+    names_release,
+    parse_model_kind,
     read_saved_swarm,
     write_exported_model,
 )
@@ -74,6 +77,7 @@ class ExportedModel:
         best_note: The explanation if too few members have validated.
         warning: The explanation if the swarm's other model is clearly better on the member's validation data.
         missing_layers: The names of the member's personal layers, which the file lacks.
+        release: The release's name, if one was asked for.
     """
 
     cid: str
@@ -88,6 +92,7 @@ class ExportedModel:
     best_note: str = ""
     warning: str = ""
     missing_layers: tuple[str, ...] = ()
+    release: str | None = None
 
     @property
     def is_final(self) -> bool:
@@ -232,7 +237,7 @@ def _rounds_by_model(record: Record | None) -> dict[Digest, int]:
     return rounds | {view.head: view.head_round}
 
 
-def export_model(home: Path, manifest: Manifest | None, kind: ModelKind, destination: Path) -> ExportedModel:
+def export_model(home: Path, manifest: Manifest | None, which: str, destination: Path) -> ExportedModel:
     """Write a home's model as `SwarmPeer.export` does. If the home lacks the newest one, write its predecessor.
 
     Without `manifest`, the swarm is that of the saved models, and the round may be unknown. During a handover, the models
@@ -242,6 +247,9 @@ def export_model(home: Path, manifest: Manifest | None, kind: ModelKind, destina
         ContentUnavailable: If the home has no such merged model.
         ContentCorrupt: If its only copies are damaged.
     """
+    if names_release(which):
+        return _export_release(home, which, destination)
+    kind = parse_model_kind(which)
     first_error = None
     tried = set()
     for source in _list_sources(home, manifest, kind):
@@ -252,6 +260,20 @@ def export_model(home: Path, manifest: Manifest | None, kind: ModelKind, destina
             except ContentUnavailable as error:
                 first_error = first_error or error
     raise first_error or _no_model_error(home)
+
+
+def _export_release(home: Path, which: str, destination: Path) -> ExportedModel:
+    release = find_stored_release(home, which)
+    digest = bytes.fromhex(release.digest)
+    personal = find_personal_layers(home, bytes.fromhex(release.contract), digest, is_latest=False)
+    missing_layers = () if personal is None else personal.names
+    size = _write_if_intact(release_path(home, release.digest), digest, release.rule, destination, missing_layers)
+    if size is None:
+        raise ContentCorrupt(
+            f"The release {release.name} in {home} is damaged.", "Start the peer, which fetches it again."
+        )
+    merged = ModelSummary(digest, release.training_round or None, release.contract_round)
+    return ExportedModel(cid_text(digest, size), merged, True, missing_layers=missing_layers, release=release.name)
 
 
 def _list_sources(home: Path, manifest: Manifest | None, kind: ModelKind) -> Iterator[_Source]:

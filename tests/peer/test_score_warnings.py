@@ -86,3 +86,14 @@ def test_a_maximized_loss_is_reported_at_once(caplog):
     ScoreMonitor(Metric("cross_entropy", True, None, 0.0))
     (warning,) = caplog.messages
     assert "maximize=False" in warning
+
+
+def test_the_peak_model_is_kept_from_a_collapse_until_the_best_one_has_recovered():
+    monitor = ScoreMonitor(Metric("accuracy", True, None, 0.0))
+    scores = [0.5, 0.6, 0.7, 0.8, 0.9, 0.93, 0.8, 0.69, 0.67, 0.81, 0.9, 0.95, 0.95]
+    kept = []
+    for round_, score in enumerate(scores[1:], 2):
+        monitor.add(round_, score, round_ - 1, scores[round_ - 2], best_model=bytes([round_ - 1]))
+        kept.append(monitor.peak.contract_round if monitor.has_collapsed else None)
+    assert kept == [None] * 8 + [6, 6, None, None]
+    assert monitor.peak == (bytes([12]), 12, 0.95)

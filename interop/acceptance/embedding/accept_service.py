@@ -85,7 +85,9 @@ def test_the_service_answers_throughout_twenty_rounds_stops_on_sigterm_and_resum
     assert set(merged) >= set(range(ROUNDS + 1)), "a request was answered during every round"
     assert failed_measurement.status_code == 422
     assert "temperature is outside" in failed_measurement.text
-    assert all(answer["round"] > 0 for answer in answers)
+    assert all(
+        answer["release"] == f"round-{answer['round']}" and answer["cid"].startswith("baf") for answer in answers
+    )
     states = [STATES.index(max(STATES, key=answer["probabilities"].get)) for answer in answers]
     assert np.mean(states == READINGS[:50, -1]) > 0.5, "the untrained model is right for one reading in twenty"
 
@@ -97,7 +99,7 @@ def test_the_service_answers_with_its_stored_model_while_the_swarm_is_unreachabl
             while not predict(http, READINGS[0])["round"]:
                 time.sleep(0.05)
             service.kill()
-        (expected,) = predict_probabilities(load_weights(settings["SWARMP2P_HOME"], "latest"), READINGS[:1, :-1])
+        (expected,) = predict_probabilities(load_weights(settings["SWARMP2P_HOME"], "release"), READINGS[:1, :-1])
         del settings["TICKET"]
         _, http = start_service(stack, settings)
         answer = [*predict(http, READINGS[0])["probabilities"].values()]

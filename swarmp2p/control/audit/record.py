@@ -4,6 +4,7 @@ The file may come from another site, so nothing in it is trusted. It holds only 
 state is derived by replaying them, as in an audit.
 """
 
+import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -122,6 +123,15 @@ class Record:
                     yield f"that {format_value_for_display(event.owner)} registered a node key"
                 else:
                     yield f"that {format_value_for_display(event.address)} left the swarm"
+
+
+def read_record_salt(home: Path, contract: bytes) -> bytes | None:
+    """Return the salt by which the journal and the store know a swarm, if the home has a readable record of it."""
+    try:
+        with (home / RECORD_FOLDER / f"{contract.hex()}.jsonl").open("rb") as file:
+            return bytes.fromhex(json.loads(file.readline())["salt"].removeprefix("0x"))
+    except (FileNotFoundError, ValueError, LookupError, TypeError):
+        return None
 
 
 def record_path(home: Path, manifest: Manifest) -> Path:

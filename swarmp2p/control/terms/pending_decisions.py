@@ -12,19 +12,25 @@ from swarmp2p.control.terms.roster_facts import (
     ROLLBACK,
     STOP,
     Admission,
+    Deletion,
     Entry,
     Fact,
+    GoodModel,
+    Release,
     Renewal,
+    Restoration,
     Revocation,
     RoundLimit,
     SeatOffer,
     VoteOrder,
+    WeightLimit,
 )
 from swarmp2p.control.terms.signed_document import format_timestamp
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
+from swarmp2p.dataplane.content.unixfs import cid_text
 
 DECISION_ID_PREFIX = "decision-"
 _ID_DIGITS = 32
@@ -36,7 +42,7 @@ class Decision:
 
     Attributes:
         id: The ID with which a founder signs it.
-        action: "admit", "revoke", "renew", "seat", "stop", "rollback", "return" or "continue".
+        action: "admit", "revoke", "renew", "seat", "limit", "release", "delete", "stop", "rollback", "return" or "continue".
         description: What it decides, such as "revoke lathe (0x…)".
         signers: The addresses of the founders that have signed it.
         needed: The number of signatures that it needs in all.
@@ -73,7 +79,7 @@ def list_decisions(roster: Roster, terms: Manifest) -> list[Decision]:
                 description=description,
                 signers=(*sorted(signers),),
                 needed=roster.rule.quorum,
-                member=getattr(facts[0], "name", None),
+                member=facts[0].name if isinstance(facts[0], Admission | Revocation) else None,
                 entries=(*entries,),
             )
         )
@@ -111,6 +117,12 @@ def _can_take_effect(fact: Fact, roster: Roster, contract: Address) -> bool:
         case RoundLimit():
             present = roster.round_limits.get(contract)
             return fact.contract == contract and (present is None or present.id < fact.id)
+        case Release():  # A name never changes its model.
+            return fact.name not in roster.all_releases and fact.contract not in roster.deleted
+        case Deletion():
+            return contract.hex() not in fact.contracts.split()
+        case WeightLimit():
+            return fact.key not in roster.revoked
     return True
 
 
@@ -152,6 +164,19 @@ def _describe(facts: list[Fact], roster: Roster) -> tuple[str, str]:
             return "renew", f"renew {list_keys(keys)} until {format_timestamp(fact.expires)}"
         case RoundLimit():
             return CONTINUE, f"continue {describe_limit(fact.contract, fact.rounds)}"
+        case WeightLimit():
+            return "limit", f"limit the weight of {list_keys(keys)} to {fact.max_weight}"
+        case Release():
+            model = cid_text(bytes.fromhex(fact.digest), fact.size)
+            return "release", f"release the model {model} as {fact.name}"
+        case Deletion():
+            contracts = ", ".join(f"0x{each}" for each in fact.contracts.split())
+            return "delete", f"delete the experiment {fact.name!r} ({contracts}) with its models and releases"
+        case Restoration():
+            return (
+                RETURN,
+                f"{describe_restoration(fact, roster)}, and continue {describe_limit(fact.contract, fact.arg)}",
+            )
         case VoteOrder():
             descriptions = {
                 STOP: "stop",
@@ -161,6 +186,16 @@ def _describe(facts: list[Fact], roster: Roster) -> tuple[str, str]:
             }
             return fact.action, descriptions.get(fact.action, fact.action)
     return "seat", f"offer a validator's seat, with a membership that has no end, to {list_keys(keys)}"
+
+
+def describe_restoration(order: Restoration, roster: Roster) -> str:
+    """Return the words for an order to return to a model. It is called a release only if the roster agrees."""
+    release = roster.all_releases.get(order.release)
+    if release is not None and release.digest == order.digest:
+        return f"return to the release {release.name}"
+    if any((each.contract, each.digest) == (order.contract, order.digest) for each in roster.facts(GoodModel)):
+        return f"return to the last good model{f', of round {order.training_round}' if order.training_round else ''}"
+    return f"return to the model with the digest {order.digest}"
 
 
 def find_same_decision(fact: Fact, roster: Roster) -> Entry | None:
@@ -179,7 +214,9 @@ def _intent_of(fact: Fact) -> Fact:
             return replace(fact, time=0, duration=0, expires=fact.expires if fact.ticket == fact.key.hex() else 0)
         case Renewal():
             return replace(fact, expires=fact.expires // SECONDS_PER_DAY)
-        case VoteOrder() | RoundLimit():
+        case Restoration():  # The swarm trains on while the founders decide.
+            return replace(fact, id=0, round=0, ballot=0)
+        case VoteOrder() | RoundLimit() | Release() | Deletion() | WeightLimit():
             return replace(fact, id=0)
     return fact
 
@@ -203,12 +240,13 @@ def follows_from_orders(fact: Fact, roster: Roster, terms: Manifest, view: View,
         return fact.key in roster.seated or (
             is_automatic and fact.expires <= now + admission.duration + SECONDS_PER_DAY
         )
-    if not isinstance(fact, VoteOrder) or fact.contract != terms.contract:
+    if not isinstance(fact, VoteOrder) or isinstance(fact, Restoration) or fact.contract != terms.contract:
         return False
     limit = roster.raised_limit(terms.contract, view)
     if fact.action == CONTINUE and limit is not None and fact.arg == limit.rounds:
         return True
-    if (order := roster.open_order(terms.contract)) is None:
+    order = roster.open_order(terms.contract)
+    if order is None or isinstance(order, Restoration):
         return False
     if order.action == RETURN:  # The vote that has the same effect.
         return (fact.action, fact.arg) in ((CONTINUE, order.arg), (ROLLBACK, view.best_round))

@@ -18,8 +18,12 @@ from swarmp2p.control.terms.roster_facts import (
     Admission,
     AutomaticRenewal,
     Completion,
+    Deletion,
+    DeletionReceipt,
     Entry,
     Fact,
+    GoodModel,
+    Growth,
     Handover,
     HelpingFounder,
     Move,
@@ -27,12 +31,15 @@ from swarmp2p.control.terms.roster_facts import (
     Pause,
     PrivateUpdates,
     Relays,
+    Release,
     Renewal,
+    Restoration,
     Revocation,
     RoundLimit,
     SeatOffer,
     StatedSettings,
     VoteOrder,
+    WeightLimit,
     Withdrawal,
 )
 from swarmp2p.control.terms.signing_rule import SigningRule
@@ -180,6 +187,17 @@ class Roster:
         return {key: max(admission.expires, renewed.get(key, 0)) for key, admission in self.admissions.items()}
 
     @cached_property
+    def weight_limits(self) -> dict[Address, int]:
+        """The limits that the founder has set after an admission."""
+        return {limit.key: limit.max_weight for limit in self.facts(WeightLimit)}
+
+    def max_weight(self, key: Address, member: Member | None = None) -> int:
+        """Return the limit that an admitted key should have. `member` is its entry in the contract. An observer keeps 0."""
+        if member is not None and member.status.enrolled:
+            return member.max_weight and self.weight_limits.get(key, member.max_weight)
+        return self.weight_limits.get(key) or self.admissions[key].max_weight
+
+    @cached_property
     def names(self) -> dict[Address, str]:
         revoked = {revocation.key: revocation.name for revocation in self.facts(Revocation) if revocation.key}
         return revoked | {key: admission.name for key, admission in self.admissions.items()}
@@ -271,11 +289,58 @@ class Roster:
 
     def successors(self, contract: Address, *, only_ordered: bool = True) -> set[Address]:
         """Return the swarms to which the founder has gone on from this one, in any number of moves."""
-        moves = [move for move in self.facts(Move) if move.is_ordered or not only_ordered]
+        moves = [  # Nobody can stay in a deleted experiment, so any move from there counts as ordered.
+            move for move in self.facts(Move) if move.is_ordered or not only_ordered or move.previous in self.deleted
+        ]
         reached = {contract}
         while further := {move.contract for move in moves if move.previous in reached} - reached:
             reached |= further
         return reached - {contract}
+
+    def growth_of(self, contract: Address) -> Growth | None:
+        """Return how the model of a swarm's experiment differs from the one that it started from, if it does."""
+        first = self.first_part(contract)
+        return next((fact for fact in self.facts(Growth) if fact.contract == first), None)
+
+    @cached_property
+    def deletions(self) -> list[Deletion]:
+        return sorted(self.facts(Deletion), key=lambda deletion: deletion.id)
+
+    @cached_property
+    def deleted(self) -> frozenset[Address]:
+        """The swarms of all deleted experiments."""
+        return frozenset(bytes.fromhex(each) for deletion in self.deletions for each in deletion.contracts.split())
+
+    def unconfirmed_deletions(self, key: Address) -> list[Deletion]:
+        confirmed = {receipt.id for receipt in self.facts(DeletionReceipt) if receipt.key == key}
+        return [deletion for deletion in self.deletions if deletion.id not in confirmed]
+
+    # Models
+
+    @cached_property
+    def all_releases(self) -> dict[str, Release]:
+        """The releases by name. Those of deleted experiments are included, because their names stay taken."""
+        newest_first = sorted(self.facts(Release), key=lambda release: (release.id, release.digest), reverse=True)
+        return {release.name: release for release in newest_first}
+
+    @cached_property
+    def releases(self) -> dict[str, Release]:
+        """The releases that members keep, newest first. A rollback to a release makes it the newest one."""
+        kept = {name: each for name, each in self.all_releases.items() if each.contract not in self.deleted}
+        times = {name: each.id for name, each in kept.items()}
+        for order in self.orders:
+            if isinstance(order, Restoration) and order.release in kept:
+                times[order.release] = max(times[order.release], order.id)
+        return {name: kept[name] for name in sorted(kept, key=lambda name: (times[name], name), reverse=True)}
+
+    @cached_property
+    def released_models(self) -> frozenset[Digest]:
+        return frozenset(bytes.fromhex(release.digest) for release in self.releases.values())
+
+    def good_models(self, contract: Address) -> list[GoodModel]:
+        """Return the reports of the remaining members for whom a swarm's best model has collapsed, oldest model first."""
+        reports = (each for each in self.facts(GoodModel) if each.contract == contract and each.digest)
+        return sorted((each for each in reports if each.key not in self.revoked), key=lambda each: each.contract_round)
 
     @cached_property
     def relays(self) -> Relays | None:

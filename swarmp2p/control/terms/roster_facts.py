@@ -4,9 +4,11 @@ Whose signatures a fact needs depends on its kind. `signing_rule` explains that.
 """
 
 import hashlib
+import re
 from dataclasses import dataclass, fields
 from typing import Any, ClassVar, Self
 
+from swarmp2p.common.experiment_names import EXPERIMENT_NAME_PATTERN
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.signed_json import canonical_json, recover_json_signer, sign_json
 from swarmp2p.core.errors import MessageRefused
@@ -17,6 +19,8 @@ _COFOUNDER_DOMAIN = b"swarmp2p roster cofounder 1\0"
 """The hosting founder's address follows, so that a co-founder's signature is of no use in another roster."""
 _ID_DIGITS = 16
 _MAX_INTEGER = 2**53
+_DIGEST_PATTERN = re.compile("[0-9a-f]{64}")
+_CONTRACTS_PATTERN = re.compile("[0-9a-f]{40}( [0-9a-f]{40})*")
 
 STOP, ROLLBACK, CONTINUE = "stop", "rollback", "continue"
 RETURN = "return"
@@ -41,7 +45,9 @@ class Fact:
         """Whether the fact grants or takes a right, or gives an order, so that it needs a quorum of the founders."""
         if isinstance(self, SeatOffer):
             return not self.is_taken
-        return isinstance(self, Admission | Renewal | Revocation | VoteOrder | RoundLimit)
+        return isinstance(
+            self, Admission | Renewal | Revocation | VoteOrder | RoundLimit | Release | Deletion | WeightLimit
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +156,102 @@ class VoteOrder(Fact):
     @property
     def version(self) -> tuple[object, int]:
         return self.id, self.ballot
+
+
+@dataclass(frozen=True, slots=True)
+class Restoration(VoteOrder):
+    """An order to `RETURN` to a given model, which also becomes the best one."""
+
+    KIND = "restoration"
+    digest: str
+    contract_round: int
+    """The round of `contract` that merged the model, or 0 if it is from an earlier swarm."""
+    training_round: int
+    """The model's round as people count it, or 0 if that is unknown."""
+    release: str
+    """The name by which the founder has chosen the model, or empty for the members' last good one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Release(Fact):
+    """A name stands for a merged model, which all members keep. Of several facts with one name, the lowest `id` counts."""
+
+    KIND = "release"
+    id: int
+    name: str
+    contract: bytes
+    """The swarm from which the model was taken."""
+    digest: str
+    size: int
+    rule: str
+    """That swarm's merge rule, without which the file cannot be read."""
+    contract_round: int
+    """The round of `contract` that merged the model, or 0 if it is from an earlier swarm."""
+    round: int
+    """The `Round.number` that merged the model."""
+    training_round: int
+    """The model's round as people count it, or 0 if that is unknown."""
+    is_public: bool
+
+
+@dataclass(frozen=True, slots=True)
+class GoodModel(Fact):
+    """A member finds the best model far worse than the one with `digest`, which the founder holds. Empty withdraws that."""
+
+    KIND = "good-model"
+    id: int
+    contract: bytes
+    key: bytes
+    digest: str
+    contract_round: int
+    training_round: int
+
+    @property
+    def version(self) -> tuple[object, int]:
+        return self.key, self.id
+
+
+@dataclass(frozen=True, slots=True)
+class Growth(Fact):
+    """The experiment that began with this contract has other tensors, classes or tokens than its source."""
+
+    KIND = "growth"
+    contract: bytes
+    needs_training: bool
+    """Whether so much starts anew that the initial model is no substitute for the source's."""
+
+
+@dataclass(frozen=True, slots=True)
+class Deletion(Fact):
+    """The members should delete the experiment `name`, whose swarms are the hexadecimal `contracts`, separated by spaces."""
+
+    KIND = "deletion"
+    id: int
+    name: str
+    contracts: str
+
+
+@dataclass(frozen=True, slots=True)
+class DeletionReceipt(Fact):
+    """A member has told the founder that it has executed the `Deletion` with this `id`."""
+
+    KIND = "deletion-receipt"
+    id: int
+    key: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class WeightLimit(Fact):
+    """A key's updates count at most `max_weight`, in place of the limit in its admission."""
+
+    KIND = "weight-limit"
+    id: int
+    key: bytes
+    max_weight: int
+
+    @property
+    def version(self) -> tuple[object, int]:
+        return self.key, self.id
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,6 +386,13 @@ _FACT_TYPES: dict[str, type[Fact]] = {
         PrivateUpdates,
         Relays,
         VoteOrder,
+        Restoration,
+        Release,
+        GoodModel,
+        Growth,
+        Deletion,
+        DeletionReceipt,
+        WeightLimit,
         Completion,
         RoundLimit,
         Move,
@@ -354,6 +463,7 @@ class Entry:
                     raise MessageRefused("An entry of the roster is not signed by the swarm's founder.")
             kind = _FACT_TYPES.get(content["kind"], Fact)
             fact = kind(*(_read_field(content[field.name], field.type) for field in fields(kind)))
+            _require_safe_names(fact)
         except (LookupError, TypeError, ValueError, RecursionError):
             raise MessageRefused("An entry of the roster is malformed.") from None
         return cls(hashlib.sha256(serialized).hexdigest(), fact, content, signature, cofounder)
@@ -361,6 +471,22 @@ class Entry:
     def to_json(self) -> dict[str, Any]:
         signer = {"cofounder": self.cofounder.hex()} if self.cofounder else {}
         return {"fact": self.content, "signature": self.signature, **signer}
+
+
+def _require_safe_names(fact: Fact) -> None:
+    """Raise `ValueError` unless the texts from which members derive file names are well formed."""
+    is_valid: object
+    match fact:
+        case Release():
+            is_valid = _DIGEST_PATTERN.fullmatch(fact.digest) and EXPERIMENT_NAME_PATTERN.fullmatch(fact.name)
+        case Restoration() | GoodModel():
+            is_valid = _DIGEST_PATTERN.fullmatch(fact.digest) or (isinstance(fact, GoodModel) and not fact.digest)
+        case Deletion():
+            is_valid = _CONTRACTS_PATTERN.fullmatch(fact.contracts)
+        case _:
+            return
+    if not is_valid:
+        raise ValueError
 
 
 def _read_field(value: Any, kind: object) -> Any:

@@ -3,8 +3,8 @@
 The first of the terms' founders is the *host*: it answers tickets and deploys contracts. The others are *co-founders*.
 Each entry of the roster has one signature, so merging two copies stays their union, and facts are of three kinds:
 
-* A *decision* admits, renews, revokes, orders, raises the round limit or offers a seat. It counts once as many founders
-  have signed it as the contract requires on an invitation. Until then, it is pending, and has no effect at all.
+* A *decision* admits, renews, revokes, orders, releases, deletes, changes a limit or offers a seat. It counts once as many
+  founders have signed it as the contract requires on an invitation. Until then, it is pending, and has no effect at all.
 * A co-founder's signature on terms or on an invitation counts if it comes from that co-founder.
 * Any other fact is a *record* of the host, such as the end of an order, a pause or a handover. It grants nothing.
 

@@ -33,12 +33,18 @@ from swarmp2p.common.http_client import configure_requests_session, describe_net
 from swarmp2p.common.http_proxies import ProxyConfigError, find_proxy_error_hint_template
 from swarmp2p.common.http_responses import ResponseTooLargeError, ResponseTooSlowError
 from swarmp2p.common.retries import Backoff
-from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.common.urls import redact_url
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable, QuotaExceeded, StoreUnreachable
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.partial_files import StoredFileMetadata
+from swarmp2p.dataplane.content.published_files import (
+    OWNERS_FILE,
+    PENDING_UNPIN_FILE_SUFFIX,
+    UPLOADED_FILE_METADATA_DIR,
+    mark_unowned_files,
+    record_owner,
+)
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, cid_text, leaf_at, root
 
 _log = logging.getLogger(__name__)
@@ -343,12 +349,6 @@ def _summarize_error(error: Exception) -> str:
     return lines[0][:300].rstrip(".") if lines else type(error).__name__
 
 
-UPLOADED_FILE_METADATA_DIR = "kubo"
-"""The subdirectory with the records of the files that were uploaded to the node."""
-OWNERS_FILE = "published.json"
-"""The file that lists each swarm's published files. A file is withdrawn when no swarm lists it."""
-PENDING_UNPIN_FILE_SUFFIX = ".gone"
-"""The suffix of the record of a file that is no longer published, but has not been removed from the node yet."""
 INITIAL_CONNECT_TIMEOUT = 5.0
 """Seconds to wait for the node when the store is opened. This is short, because the address may be mistyped."""
 MAX_SECONDS_PER_BLOCK_REMOVAL = 0.1
@@ -457,13 +457,7 @@ class KuboStore(EmbeddedStore):
         """
         self._swarm = swarm
         if is_successor and not (self._folder / OWNERS_FILE).exists():
-            self._record_owner("earlier", [path.name for path in self._initial_records if not path.suffix])
-
-    def _record_owner(self, swarm: str, names: Collection[str]) -> set[str]:
-        """Replace a swarm's list of files, and return the files of all swarms."""
-        owners = read_saved_command_state(self._folder / OWNERS_FILE).get("swarms", {}) | {swarm: sorted(names)}
-        save_command_state(self._folder / OWNERS_FILE, {"swarms": owners})
-        return {name for owned in owners.values() for name in owned}
+            record_owner(self._folder, "earlier", [path.name for path in self._initial_records if not path.suffix])
 
     def publish(self, files: Collection[Digest]) -> None:
         """Upload `files` to the IPFS node and pin them, and mark the swarm's other files for removal by `withdraw`.
@@ -480,10 +474,7 @@ class KuboStore(EmbeddedStore):
             except (ContentUnavailable, ContentCorrupt):
                 if self.has(digest):  # Skip a file that was removed in the meantime, or turned out to be damaged.
                     raise
-        names = self._record_owner(self._swarm, [digest.hex() for digest in files])
-        for path in self._records_dir.iterdir():
-            if path.suffix != PENDING_UNPIN_FILE_SUFFIX and path.name not in names:
-                path.rename(path.with_suffix(PENDING_UNPIN_FILE_SUFFIX))
+        mark_unowned_files(self._folder, record_owner(self._folder, self._swarm, [digest.hex() for digest in files]))
 
     def _publish_file(self, digest: Digest) -> None:
         file_span, size, path = self.spans(digest)[0], self.size(digest), self._records_dir / digest.hex()

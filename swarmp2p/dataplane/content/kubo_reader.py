@@ -5,8 +5,9 @@ from pathlib import Path
 
 from swarmp2p.core.errors import ContentUnavailable
 from swarmp2p.core.types import Digest
-from swarmp2p.dataplane.content.kubo import UPLOADED_FILE_METADATA_DIR, KuboApi
+from swarmp2p.dataplane.content.kubo import KuboApi
 from swarmp2p.dataplane.content.partial_files import StoredFileMetadata
+from swarmp2p.dataplane.content.published_files import UPLOADED_FILE_METADATA_DIR
 from swarmp2p.dataplane.content.read_only_store import StoreDirectoryReader
 from swarmp2p.dataplane.content.unixfs import leaf_at
 

@@ -111,6 +111,9 @@ class WeightsWithMetadata(dict[str, Any]):
         lookups: The vocabularies of the model's own layers. They may come from local data, so only a digest is kept.
     """
 
+    tokens: Sequence[tuple[str, int]] = ()
+    """Each token of `vocabulary` with its ID, sorted. They stay at this site, and only their digest is in `metadata`."""
+
     def __init__(
         self,
         weights: Mapping[str, Any],
@@ -124,7 +127,14 @@ class WeightsWithMetadata(dict[str, Any]):
         lookups: Sequence[Sequence[str]] = (),
     ) -> None:
         super().__init__(weights)
-        digests = _vocabulary_digests(vocabulary) | ({} if base is None else {BASE_MODEL_DIGEST_METADATA_KEY: base})
+        words = _list_tokens(vocabulary)
+        if isinstance(words, list):
+            self.tokens = words
+        elif words is None and isinstance(weights, WeightsWithMetadata):
+            self.tokens = weights.tokens
+        digests = _vocabulary_digests(vocabulary, words) | (
+            {} if base is None else {BASE_MODEL_DIGEST_METADATA_KEY: base}
+        )
         known = {COLUMN_NAMES_METADATA_KEY: columns, CLASS_NAMES_METADATA_KEY: classes} | {
             key: [digest] for key, digest in digests.items()
         }
@@ -146,6 +156,7 @@ class WeightsWithMetadata(dict[str, Any]):
         """Return `weights` with this object's metadata, without hashing a possibly large vocabulary again."""
         described = WeightsWithMetadata(weights)
         described.metadata |= self.metadata
+        described.tokens = self.tokens or described.tokens
         return described
 
     def require_same_meaning(self, weights: Mapping[str, Any]) -> None:
@@ -193,16 +204,23 @@ def parse_json_object(text: str) -> dict[str, Any]:
     return parsed if isinstance(parsed, dict) else {}
 
 
-def _vocabulary_digests(vocabulary: Any) -> dict[str, str]:
-    """Return the digests that identify a vocabulary or tokenizer, by metadata key."""
+def _list_tokens(vocabulary: Any) -> list[tuple[str, int]] | str | None:
+    """Return each token with its ID, or the text that stands for a vocabulary."""
+    words = vocabulary.get_vocab() if hasattr(vocabulary, "get_vocab") else vocabulary
+    if words is None or isinstance(words, str):
+        return words
+    return sorted((word, number) for number, word in _to_sorted_index_name_pairs(words))
+
+
+def has_tokens(metadata: Mapping[str, str], tokens: Sequence[tuple[str, int]]) -> bool:
+    """Return whether `tokens` are the vocabulary whose digest a model's metadata has."""
+    return parse_json_string_list(metadata.get(VOCABULARY_METADATA_KEY, "")) == [_digest(sorted(tokens))]
+
+
+def _vocabulary_digests(vocabulary: Any, words: object) -> dict[str, str]:
+    """Return the digests that identify a vocabulary or tokenizer, by metadata key. `words` are from `_list_tokens`."""
     if vocabulary is None:
         return {}
-    words = vocabulary.get_vocab() if hasattr(vocabulary, "get_vocab") else vocabulary
-    words = (
-        words
-        if isinstance(words, str)
-        else sorted((word, number) for number, word in _to_sorted_index_name_pairs(words))
-    )
     values = {VOCABULARY_METADATA_KEY: words}
     # All Transformers tokenizers have this attribute. It is a string, a dict of named templates, or None.
     if hasattr(vocabulary, "chat_template"):

@@ -5,7 +5,8 @@ its personal layers would have seen data that the experiment may hold out.
 
 Personal layers fit only the shared tensors with which they were trained. `personal/scored/CONTRACT-DIGEST.safetensors`
 therefore has those with which a merged model was scored, for as long as it is or may become the best one.
-`personal/CONTRACT.best.safetensors` is a link to the best model's file.
+`personal/CONTRACT.best.safetensors` is a link to the best model's file, and `personal/scored/kept-DIGEST.safetensors` to
+that of a release or of the last good model.
 
 No other member has these tensors, so each file has a checksum, and a damaged one is an error.
 """
@@ -35,6 +36,7 @@ UNSCORED_MODEL_WARNING = (
 )
 _DAMAGE_HINT = "Restore the file from a backup. To train the personal layers anew, move it away."
 _BEST_SUFFIX = ".best.safetensors"
+KEPT_PREFIX = "kept"
 
 
 class PersonalWeightsFile:
@@ -116,7 +118,7 @@ class ScoredPersonalWeights:
 
     def find(self, model: Digest) -> Path | None:
         """Return the file with which `model` was scored, if there is one."""
-        paths = [self._path_of(model, contract) for contract in self._contracts]
+        paths = [self._path_of(model, contract) for contract in (*self._contracts, KEPT_PREFIX)]
         if model == self._get_inherited_best():  # A change of the training method gives it another digest.
             paths += [self._folder / f"{contract}{_BEST_SUFFIX}" for contract in self._contracts[1:]]
         return next(filter(Path.exists, paths), None)
@@ -168,6 +170,17 @@ class ScoredPersonalWeights:
                 outdated.unlink()
         if model == self._get_best():
             self.link_best()
+
+    def keep(self, model: Digest) -> None:
+        """Keep the file with which `model` was scored, if there is one, although it is no longer a candidate for the best."""
+        path = self._path_of(model, KEPT_PREFIX)
+        with self._lock:
+            if (source := self.find(model)) is not None and not path.exists():
+                link_or_copy(source, path, flush=True)
+
+    def forget(self, model: Digest) -> None:
+        """Undo `keep`."""
+        self._path_of(model, KEPT_PREFIX).unlink(missing_ok=True)
 
     def link_best(self) -> None:
         """Point `CONTRACT.best.safetensors` to the file of the best model, or remove it if there is none."""

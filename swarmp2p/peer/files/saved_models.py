@@ -3,7 +3,8 @@
 Each model is a hard link into the content store, named `KIND-SEQUENCE-DIGEST`, so saving one writes no data. Flushing
 every round to disk would slow down short rounds. An earlier, flushed model stays for the case of a power cut instead.
 The empty file `merge-CONTRACT-ROUND-MERGES-DIGEST` says which merge the latest model is, and `default-KIND` which of
-the two is the swarm's `Manifest.default_model`.
+the two is the swarm's `Manifest.default_model`. `rounds-DIGEST-…` has the `ModelRounds` of each model. While the file
+`withheld` exists, the models of a grown experiment are not yet fit to replace those of the one that it started from.
 """
 
 import logging
@@ -15,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from swarmp2p.common.damaged_files import DamagedFile
 from swarmp2p.common.experiment_names import experiment_folder, find_experiment_files, list_earlier_model_sources
@@ -28,7 +29,7 @@ from swarmp2p.control.terms.manifest import ModelKind as ModelKind
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema, schema_with_given_tensor_order
 from swarmp2p.core.types import Address, Digest
-from swarmp2p.dataplane.content.unixfs import hash_file
+from swarmp2p.dataplane.content.unixfs import Hashed, cid, hash_file
 from swarmp2p.ml.extra_state import move_state_to_header
 from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
@@ -39,6 +40,16 @@ from swarmp2p.ml.personal_layers import require_complete_model, with_personal_na
 from swarmp2p.ml.tied_tensors import copy_with_aliases, is_loadable_as_stored, with_aliases
 from swarmp2p.peer.files.model_comparison import explain_worse_model
 from swarmp2p.peer.files.personal_weights import UNSCORED_MODEL_WARNING, PersonalLayers, find_personal_layers
+from swarmp2p.peer.files.release_files import (
+    NEWEST_RELEASE,
+    find_stored_release,
+    is_release_name,
+    release_path,
+    unknown_model_error,
+)
+
+if TYPE_CHECKING:
+    from swarmp2p.peer.events import MergedModel
 
 _log = logging.getLogger(__name__)
 
@@ -46,6 +57,7 @@ MODEL_KINDS: tuple[ModelKind, ...] = ("latest", "best")
 FLUSH_INTERVAL = 30.0
 """The shortest time in seconds between two flushes of a kind of model."""
 _SWARM_FILE = "swarm.json"
+_WITHHELD_FILE = "withheld"
 _warned: set[tuple[Path, str]] = set()
 """The homes and subjects of the warnings of `load_weights`. An app may load a model again after every round."""
 
@@ -59,6 +71,15 @@ def parse_model_kind(which: str | None, default: ModelKind = "best") -> ModelKin
             f'Invalid value for `which`: "{which}".', 'Pass "best" for the best model or "latest" for the latest one.'
         )
     return "best" if which == "best" else "latest"
+
+
+def names_release(which: object) -> bool:
+    """Validate an argument `which` that may name a release, and return whether it does."""
+    if which is None or which in (*MODEL_KINDS, "head"):
+        return False
+    if which != NEWEST_RELEASE and not is_release_name(which):
+        raise unknown_model_error(which)
+    return True
 
 
 def require_array_framework(framework: object) -> None:
@@ -149,6 +170,30 @@ def read_latest_merge(home: Path, contract: Address) -> Merge:
     return NO_MERGE
 
 
+class ModelRounds(NamedTuple):
+    """The round that merged a model: as its contract counts, as in `Round.number`, and as people count. 0 is unknown."""
+
+    contract_round: int = 0
+    round: int = 0
+    training_round: int = 0
+
+
+class HeldModel(NamedTuple):
+    """A verified file of one of the current swarm's models. A running peer may delete it at any time."""
+
+    path: Path
+    digest: Digest
+    rounds: ModelRounds
+
+
+def read_model_rounds(home: Path, digest: Digest) -> ModelRounds:
+    """Return the rounds of a saved model. One that an earlier release has saved gets them at the peer's next start."""
+    for path in (home / SAVED_MODELS_FOLDER).glob(f"rounds-{digest.hex()}-*"):
+        with suppress(ValueError, TypeError):
+            return ModelRounds(*map(int, path.name.split("-")[2:]))
+    return ModelRounds()
+
+
 def list_saved_models(home: Path, kind: ModelKind) -> list[tuple[Digest, Path]]:
     """Return the digest and the unverified file of each saved model of a kind, newest first."""
     paths = _list_newest_first(home / SAVED_MODELS_FOLDER, kind)
@@ -173,11 +218,13 @@ class ServedModels(NamedTuple):
     paths: list[Path]
 
 
-def find_served_models(home: Path, kind: ModelKind, experiment: str | None = None) -> ServedModels | None:
+def find_served_models(
+    home: Path, kind: ModelKind, experiment: str | None = None, *, skips_withheld: bool = False
+) -> ServedModels | None:
     """Return an experiment's saved models, or until it has any, those of the experiment that it continues.
 
     A handover moves the old models away before the successor has new ones. It first names their destination, so a reader
-    finds them at every instant, and after a crash.
+    finds them at every instant, and after a crash. With `skips_withheld`, withheld models are the last resort.
     """
 
     def list_folders() -> Iterator[Path]:
@@ -186,11 +233,14 @@ def find_served_models(home: Path, kind: ModelKind, experiment: str | None = Non
             yield from (experiment_folder(home, name) for name in list_earlier_model_sources(home))
             yield home  # A failed founding moves them back.
 
+    withheld = None
     for folder in list_folders():
         paths = _list_newest_first(folder / SAVED_MODELS_FOLDER, kind)
         if paths and (swarm := read_saved_swarm(folder)) is not None:
-            return ServedModels(folder, swarm, paths)
-    return None
+            if not (skips_withheld and (folder / SAVED_MODELS_FOLDER / _WITHHELD_FILE).exists()):
+                return ServedModels(folder, swarm, paths)
+            withheld = withheld or ServedModels(folder, swarm, paths)
+    return withheld
 
 
 def differs_from_best(exported: Path, home: Path) -> bool:
@@ -205,7 +255,7 @@ def differs_from_best(exported: Path, home: Path) -> bool:
 
 def read_default_model(home: Path, experiment: str | None = None) -> ModelKind:
     """Return the `Manifest.default_model` of the swarm whose models a home serves."""
-    found = find_served_models(home, "latest", experiment)
+    found = find_served_models(home, "latest", experiment, skips_withheld=True)
     if found is None:
         return "best"
     for kind in MODEL_KINDS:
@@ -241,7 +291,7 @@ def _find_own_layers(home: Path, served: ServedModels, kind: ModelKind, model: D
 @simplify_user_facing_errors()
 def load_weights(
     home: str | Path,
-    which: ModelKind | None = None,
+    which: str | None = None,
     *,
     framework: ArrayFramework | None = None,
     experiment: str | None = None,
@@ -250,11 +300,13 @@ def load_weights(
     """Read a merged model from a member's home directory, without a network. A peer may be running there.
 
     The model includes the member's personal layers, if it has any. It does not include a frozen base.
+    `load_merged_model` also returns the model's CID and round.
 
     Args:
         home: The member's home directory, or the `.safetensors` file of an exported model.
-        which: The "latest" model that the member has received, or the "best" one by the members' reports. By default,
-            it is the best one, or the latest in a swarm without an end (docs/concepts/best-model.md).
+        which: The "latest" model that the member has received, the "best" one by the members' reports, the newest
+            "release", or a release's name. By default, it is the best one, or the latest in a swarm without an end
+            (docs/concepts/best-model.md).
         framework: "numpy" or "torch". By default, a PyTorch model gives CPU tensors if PyTorch is installed, and any
             other model gives NumPy arrays.
         experiment: The name of an earlier experiment in place of the home's current one. A first one without a name
@@ -269,17 +321,19 @@ def load_weights(
         ContentUnavailable: If the member has not received a merged model yet.
         ContentCorrupt: If the stored model is damaged, and no earlier one is left.
         SchemaMismatch: If an exported file lacks personal layers, and `shared_only` is false.
-        ConfigError: If an argument is invalid.
+        ConfigError: If an argument is invalid, or the home knows no release of that name.
 
     Example:
         ```python
         model.load_state_dict(swarmp2p.load_weights("state"))
         ```
     """
-    kind = parse_model_kind(which)
+    is_release = names_release(which)
     require_array_framework(framework)
     home = expand_user(home)
     if home.suffix == ".safetensors" and home.is_file():
+        if is_release:
+            raise ConfigError(f"{home} is one model, so `which` cannot name a release.", "Pass the home directory.")
         if not shared_only:
             require_complete_model(
                 home, "Pass this site's home directory, which has them, or shared_only=True for the shared part."
@@ -287,19 +341,91 @@ def load_weights(
         return read_model(home, rule_from_id(DEFAULT_RULE_ID), framework)
     if home.suffix == ".safetensors" and not home.exists():
         raise ContentUnavailable(f"The model file {home} does not exist.", "Check the path.")
-    if which is None:
-        kind = read_default_model(home, experiment)
+    return _load_from_home(home, which, framework, experiment, shared_only=shared_only).weights
+
+
+@simplify_user_facing_errors()
+def load_merged_model(
+    home: str | Path,
+    which: str | None = None,
+    *,
+    framework: ArrayFramework | None = None,
+    experiment: str | None = None,
+    shared_only: bool = False,
+) -> "MergedModel":
+    """Read a model from a home as `load_weights` does, together with its CID, its round and the name of its release.
+
+    Args:
+        home: The member's home directory.
+        which: "latest", "best", "release" for the newest release, or a release's name.
+        framework: "numpy" or "torch".
+        experiment: The name of an earlier experiment. A release is found without it.
+        shared_only: Whether to leave out the member's personal layers.
+
+    Returns:
+        The model, as `SwarmPeer.models` yields it.
+
+    Raises:
+        ContentUnavailable: If the member has not received such a model yet.
+        ContentCorrupt: If the stored model is damaged, and no earlier one can stand in.
+        ConfigError: If an argument is invalid, or the home knows no release of that name.
+
+    Example:
+        ```python
+        served = swarmp2p.load_merged_model("state", "release")
+        print(served.release, served.cid, served.training_round)
+        ```
+    """
+    from swarmp2p.peer.events import MergedModel  # This imports trio, which `load_weights` does without.
+
+    require_array_framework(framework)
+    home = expand_user(home)
+    if home.is_file():
+        raise ConfigError(f"{home} is a file, which has no round.", "Pass a home directory, or use load_weights().")
+    weights, hashed, rounds, release = _load_from_home(home, which, framework, experiment, shared_only=shared_only)
+    return MergedModel(cid(hashed.digest, hashed.size), rounds.round, weights, rounds.training_round or None, release)
+
+
+class _LoadedModel(NamedTuple):
+    weights: dict[str, Any]
+    hashed: Hashed
+    rounds: ModelRounds
+    release: str | None = None
+
+
+def _load_from_home(
+    home: Path, which: str | None, framework: ArrayFramework | None, experiment: str | None, *, shared_only: bool
+) -> _LoadedModel:
+    if which is not None and names_release(which):
+        release = find_stored_release(home, which)
+        path = release_path(home, release.digest)
+        if (hashed := hash_file(path)).digest.hex() != release.digest:
+            raise ContentCorrupt(
+                f"The release {release.name} in {path} is damaged.", "Start the peer, which fetches it again."
+            )
+        swarm = SavedSwarm(bytes.fromhex(release.contract), release.rule)
+        served = ServedModels(home, swarm, [path])
+        personal = None if shared_only else _find_own_layers(home, served, "best", hashed.digest)
+        weights = read_model(path, rule_from_id(release.rule), framework, personal)
+        rounds = ModelRounds(release.contract_round, release.round, release.training_round)
+        return _LoadedModel(weights, hashed, rounds, release.name)
+
+    kind = read_default_model(home, experiment) if which is None else parse_model_kind(which)
+    skips_withheld = which in (None, "best")
     tried = None
-    while tried != (found := find_served_models(home, kind, experiment)) and found is not None:
+    while (found := find_served_models(home, kind, experiment, skips_withheld=skips_withheld)) and found != tried:
         tried = found
         for path in found.paths:
             personal = None
             try:
-                if path.name.endswith((digest := hash_file(path).digest).hex()):
+                hashed = hash_file(path)
+                if path.name.endswith((digest := hashed.digest).hex()):
+                    rounds = read_model_rounds(found.folder, digest)
                     if which is None:
                         _warn_once(found.folder, "worse model", explain_worse_saved_model(found.folder, digest))
                     personal = None if shared_only else _find_own_layers(home, found, kind, digest)
-                    return read_model(path, rule_from_id(found.swarm.rule), framework, personal)
+                    weights = read_model(path, rule_from_id(found.swarm.rule), framework, personal)
+                    return _LoadedModel(weights, hashed, rounds)
             except (OSError, RuntimeError, SwarmError):  # PyTorch reports a missing file as a RuntimeError.
                 if path.exists() and (personal is None or personal.path.exists()):
                     raise
@@ -334,8 +460,10 @@ class SavedModels:
             self.remove(kind)
         save_command_state(self._folder / _SWARM_FILE, swarm)
 
-    def save(self, kind: ModelKind, digest: Digest, source: Path) -> None:
+    def save(self, kind: ModelKind, digest: Digest, source: Path, rounds: ModelRounds | None = None) -> None:
         """Make the stored file `source` the model of this kind."""
+        if rounds is not None:
+            self._note_rounds(digest, rounds)
         older = _list_newest_first(self._folder, kind)
         sequence = int(older[0].name.split("-")[1]) + 1 if older else 0
         path = self._folder / f"{kind}-{sequence:012}-{digest.hex()}"
@@ -349,6 +477,27 @@ class SavedModels:
         for outdated in older:
             if outdated != fallback:
                 outdated.unlink(missing_ok=True)
+        self._forget_rounds()
+
+    def _note_rounds(self, digest: Digest, rounds: ModelRounds) -> None:
+        path = self._folder / "-".join(["rounds", digest.hex(), *map(str, rounds)])
+        for earlier in [*self._folder.glob(f"rounds-{digest.hex()}-*")]:
+            earlier.replace(path)
+        path.touch()
+
+    def _forget_rounds(self) -> None:
+        """Delete the rounds of the models that are no longer saved. A reader needs them only before it opens the model."""
+        names = os.listdir(self._folder) if self._folder.is_dir() else []
+        saved = {name.rpartition("-")[2] for name in names if name.startswith(MODEL_KINDS)}
+        for name in names:
+            if name.startswith("rounds-") and name.split("-")[1] not in saved:
+                (self._folder / name).unlink(missing_ok=True)
+
+    def note_withheld(self, *, is_withheld: bool) -> None:
+        if is_withheld:
+            (self._folder / _WITHHELD_FILE).touch()
+        else:
+            (self._folder / _WITHHELD_FILE).unlink(missing_ok=True)
 
     def note_merge(self, merge: Merge) -> None:
         """Say which merge the latest model is. An empty file is renamed for that, so again no data is written."""
@@ -368,3 +517,4 @@ class SavedModels:
         self._flushed.pop(kind, None)
         for path in _list_newest_first(self._folder, kind):
             path.unlink(missing_ok=True)
+        self._forget_rounds()

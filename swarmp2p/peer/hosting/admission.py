@@ -14,7 +14,7 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.roster import Standing
-from swarmp2p.control.terms.roster_facts import Admission, Move, Origin, Revocation
+from swarmp2p.control.terms.roster_facts import Admission, Deletion, Move, Origin, Revocation, WeightLimit
 from swarmp2p.core.chain_view import Member
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.round_rules import count_awaited_members
@@ -132,7 +132,7 @@ class MemberTicketServer(TicketServer):
         member = await self._read_member(caller)
         if issued.used and ctx.site.roster.current.standing(caller, member, self._now()) is Standing.EXPIRED:
             raise TicketRefusal("Your membership has expired.", "Ask the founder to extend the memberships.")
-        max_weight = 0 if request.observer else issued.max_weight
+        max_weight = 0 if request.observer else ctx.site.roster.current.weight_limits.get(caller, issued.max_weight)
         offer = replace(
             offer,
             terms=render(self._shared_terms()),
@@ -199,7 +199,8 @@ class MemberTicketServer(TicketServer):
         ctx = self._ctx
         roster = ctx.site.roster.current
         name = current_experiment(self._home)
-        news = [item.to_json() for item in roster.entries.values() if isinstance(item.fact, Revocation | Move | Origin)]
+        kinds = Revocation | Move | Origin | Deletion | WeightLimit
+        news = [item.to_json() for item in roster.entries.values() if isinstance(item.fact, kinds)]
         return StandingResponse(standing.value, experiment=name, roster=news, contract=ctx.manifest.contract.hex())
 
     async def _describe_standing(
@@ -210,10 +211,8 @@ class MemberTicketServer(TicketServer):
             return self._point_to_experiment(standing)
         member = await self._read_member(caller)
         standing = ctx.site.roster.current.standing(caller, member, self._now())
-        max_weight = (
-            member.max_weight if member.status.enrolled else ctx.site.roster.current.admissions[caller].max_weight
-        )
-        is_needed = standing is Standing.ADMITTED
+        max_weight = ctx.site.roster.current.max_weight(caller, member)
+        is_needed = standing is Standing.ADMITTED or (member.status.enrolled and max_weight != member.max_weight)
         invitations = (
             self._invite(member, 0 if request.observer and not member.term else max_weight) if is_needed else []
         )

@@ -26,6 +26,7 @@ from swarmp2p.control.terms.roster_facts import (
     Entry,
     Fact,
     InvitationSignature,
+    Restoration,
     Revocation,
     SeatOffer,
 )
@@ -136,13 +137,16 @@ class Cofounder:
     def only_continues(self, terms: Terms) -> bool:
         """Return whether a proposal has nothing that the founders have not decided.
 
-        That means the same settings and chain, a model that this site has received, and no further rounds.
+        That means the same settings and chain, a model that this site has received or an order names, and no further rounds.
         """
         if (previous := self._previous) is None:
             return False
         proposed = terms.manifest
         roster = self._file.current
         models = {digest for kind in MODEL_KINDS for digest, _ in list_saved_models(self._home, kind)}
+        models |= {
+            bytes.fromhex(each.digest) for each in roster.facts(Restoration) if each.contract == previous.contract
+        }
         limits = [previous.max_rounds]
         limits += [
             each.arg

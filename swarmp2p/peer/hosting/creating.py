@@ -26,7 +26,7 @@ from swarmp2p.control.terms.draft import Draft, Layer, changed_peer_settings
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
-from swarmp2p.control.terms.roster_facts import HelpingFounder
+from swarmp2p.control.terms.roster_facts import Growth, HelpingFounder
 from swarmp2p.control.terms.summary import sparse_update_aggregation_warning
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import ConfigError
@@ -35,6 +35,7 @@ from swarmp2p.dataplane.network.addresses import check_can_listen, parse_listen_
 from swarmp2p.ml.auto_method.model_files import match_method, upgrade_recipe
 from swarmp2p.ml.extra_state import add_state_tensors, find_state_tensors
 from swarmp2p.ml.merge.complex_tensors import with_paired_dtypes
+from swarmp2p.ml.merge.growth import has_other_network
 from swarmp2p.ml.merge.registry import require_current_rule, rule_from_draft, rule_from_id
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_schema
 from swarmp2p.peer.connections.reach import Reach
@@ -54,6 +55,7 @@ from swarmp2p.peer.hosting.founding_session import (
     issue_founder_tickets,
     open_ticket_port,
 )
+from swarmp2p.peer.hosting.grown_model import grow_start_model, remember_vocabulary, write_learner_model
 from swarmp2p.peer.hosting.handover import sign_handover
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.home_repair import other_key_error, repair_first_model, repair_home
@@ -79,7 +81,7 @@ from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.hosting.ticket_planning import format_ticket, plan_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.learner import Learner, LearnerThread
-from swarmp2p.peer.method_choice import save_founders_model, use_default_method
+from swarmp2p.peer.method_choice import use_default_method
 from swarmp2p.peer.metric_choice import with_learner_metric
 from swarmp2p.peer.options import require_true_or_false
 from swarmp2p.peer.startup import PeerNetwork, open_content_store, require_options_fit_terms
@@ -155,9 +157,11 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
             require_current_rule(draft.rule)
             source = stated.draft.initial_model
             if start is not None:
-                source = await _convert_start_model(home, setup, start, draft, stated.method_file)
+                source = home.path / INITIAL_MODEL_FILE
+                start = await _convert_start_model(home, setup, start, draft, stated.method_file)
+                departure = departure and replace(departure, start=start)
                 if stated.draft.layer_of("members") is not Layer.ARGUMENTS:
-                    draft = waiting_for(draft, start.trainers)
+                    draft = waiting_for(draft, start.trainers, has_grown=start.plan.growth is not None)
             await prepare_initial_model(home, setup, draft, source)
             stated.draft.warn_of_private_settings()
             if departure is None or departure.changes_chain:
@@ -274,8 +278,12 @@ async def _prepare_departure(
 
 async def _convert_start_model(
     home: Home, setup: MemberSetup, start: StartModel, draft: Manifest, method_file: Path | None
-) -> Path:
-    """Write the initial model for the new rule, and for the training method of the founder's learner or model file."""
+) -> StartModel:
+    """Write the initial model for the new rule, and for the layers and the method of the founder's learner or model file.
+
+    Returns:
+        `start`, or if the model has grown, its copy with the plan and the news for that.
+    """
     like = None
     if (learner := setup.options.learner) is not None:
         await LearnerThread(learner).call(use_default_method)
@@ -287,9 +295,16 @@ async def _convert_start_model(
         like = read_schema(method_file)
     source = find_experiment_files(home.path, start.experiment) / start.file
     model = home.path / INITIAL_MODEL_FILE
-    rules = rule_from_id(start.terms.rule), rule_from_draft(draft.rule)
-    await trio.to_thread.run_sync(convert_start_model, source, model, *rules, like)
-    return model
+    rules = rule_from_id(start.rule), rule_from_draft(draft.rule)
+    trained = rules[0].weights_schema(read_schema(source))
+    new = method_file if learner is None else learner
+    can_grow = not LearnerCapabilities(learner).shares_statistics  # Sums have no untrained part.
+    if new is None or like is None or not can_grow or not has_other_network(with_paired_dtypes(like), trained):
+        await trio.to_thread.run_sync(convert_start_model, source, model, *rules, like)
+        return start
+    growth = await grow_start_model(home.path, source, trained, new, model)
+    plan = replace(start.plan.with_best(None), growth=Growth(b"", growth.needs_training))
+    return replace(start, plan=plan, best_file=None, news=f"{start.news} {growth}")
 
 
 @contextmanager
@@ -403,11 +418,8 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
             "A founder without a learner needs an initial model.",
             "Pass its safetensors file as `initial_model`, or set `file` in the [model] section of the draft.",
         )
-    if source is None:
-        thread = LearnerThread(learner)
-        if thread.has_earlier_training:  # Its weights would include the earlier swarm's moments or control variates.
-            await thread.call(lambda _: thread.reset_training_state())
-        await thread.call(lambda own: save_founders_model(own, model))
+    if source is None and learner is not None:
+        await write_learner_model(learner, model)
     terms = await trio.to_thread.run_sync(complete_draft_manifest, draft, source or model)
     if source is not None:
         if learner is not None:
@@ -422,6 +434,7 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
         if learner is not None:
             await LearnerThread(learner).call(adopt_training_method)
         await trio.to_thread.run_sync(upgrade_recipe, model)
+    await remember_vocabulary(home.path, learner, read_schema(model))
     require_options_fit_terms(setup.options, terms)
     if warning := sparse_update_aggregation_warning(terms):
         _log.warning("%s", warning)

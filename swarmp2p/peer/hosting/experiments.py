@@ -20,7 +20,7 @@ from swarmp2p.common.experiment_names import (
     list_earlier_model_sources,
     require_valid_experiment_name,
 )
-from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE
+from swarmp2p.common.file_names import INITIAL_MODEL_FILE, MANIFEST_FILE, VOCABULARY_FILE
 from swarmp2p.common.files import fsync_directory, write_file_readable_by_others
 from swarmp2p.common.home import SAVED_MODELS_FOLDER, SEATS_FILE, Home
 from swarmp2p.common.state_files import read_saved_command_state, save_command_state, update_command_state
@@ -37,6 +37,7 @@ _FILES_OF_ONE_SWARM = (
     INITIAL_MODEL_FILE,
     SAVED_MODELS_FOLDER,
     STATUS_FILE,
+    VOCABULARY_FILE,
 )
 _MAX_EARLIER_MODEL_SOURCES = 8
 """The handovers in a row that a member may follow without receiving a model."""

@@ -25,6 +25,8 @@ from swarmp2p.peer.files.saved_models import read_latest_merge
 from swarmp2p.peer.hosting.experiments import Restart
 from swarmp2p.peer.hosting.founder_contact import (
     DOUBT_CHECK_INTERVAL,
+    FIRST_INQUIRY_DELAY,
+    OTHER_EXPERIMENT_INQUIRY_DELAY,
     FounderOutdated,
     FounderProposes,
     FounderRunsOtherExperiment,
@@ -82,10 +84,18 @@ class Follower:
         self._lacks_seat = bool(description.settings.genesis) and not description.settings.validator_port
         self._allows_validator = allows_validator(home.path)
         self._declined: set[Address] = set()
+        self._refusals: dict[Address, str] = {}
+        """Why this member has not followed to each swarm."""
+        self.mismatch: SchemaMismatch | None = None
+        """The error with which this member's learner has kept it from following."""
         self._warned: set[str] = set()
         self._lock = trio.Lock()
         self.context: Context | None = None
         self.is_left_behind = False
+
+    @property
+    def can_restart(self) -> bool:
+        return self._stage_move is not None
 
     @property
     def can_take_seat(self) -> bool:
@@ -107,12 +117,15 @@ class Follower:
                     self._warn(str(error))
                 raise
             except FounderRunsOtherExperiment as other:
+                was_deleted = self._terms.contract in roster.current.deleted
                 await trio.to_thread.run_sync(roster.add, roster.verify(other.entries))
                 if self._stage_move is not None and other.contract in roster.current.successors(self._terms.contract):
                     await self._follow(other.name, other.contract)
                 else:
                     self._warn(str(other))
-                self._record_being_left_behind(str(other))
+                if self.can_restart and not was_deleted and self._terms.contract in roster.current.deleted:
+                    raise Restart from None  # The next start deletes the files, also if this one still waits for a chain.
+                self._record_being_left_behind(self._refusals.get(other.contract) or str(other))
                 raise
             self._record_being_left_behind("")
             if self.can_take_seat:
@@ -138,7 +151,12 @@ class Follower:
             if contract == _NO_CONTRACT_YET:
                 self._warn(f"This site has not signed the next contract's terms. {error}")
             else:
-                self._warn(f"This member does not follow the founder's order for the experiment {name!r}: {error}")
+                refusal = f"This member does not follow the founder's order for the experiment {name!r}: {error}"
+                if isinstance(error, SchemaMismatch):
+                    self.mismatch = error
+                    refusal += " It keeps its models, and follows once it is restarted with a learner that fits."
+                self._refusals[contract] = refusal
+                self._warn(refusal)
             return
         if self.context is not None:
             await self.context.hooks.prepare_to_restart()
@@ -164,6 +182,27 @@ class Follower:
             except PeerUnreachable as error:
                 _log.debug("Could not ask the founder for news: %s", error)
             await trio.sleep(DOUBT_CHECK_INTERVAL if deadline == float("inf") else _POLL_INTERVAL)
+
+    async def wait_for_move(self, reason: str, *, stays_if_refused: bool) -> None:
+        """Warn with `reason`, and ask until the founder's order raises `Restart`.
+
+        Unless it `stays_if_refused`, the member returns as soon as the founder runs a swarm to which it does not follow.
+        """
+        has_warned = False
+        while True:
+            delay = FIRST_INQUIRY_DELAY
+            try:
+                await self.ask()
+            except FounderRunsOtherExperiment:
+                if not stays_if_refused:
+                    return
+                delay = OTHER_EXPERIMENT_INQUIRY_DELAY
+            except (PeerUnreachable, ConfigError) as error:
+                _log.debug("Could not ask the founder for news: %s", error)
+            if not has_warned:
+                has_warned = True
+                _log.warning("%s", reason)
+            await trio.sleep(delay)
 
     @asynccontextmanager
     async def explaining_wrong_chain(self) -> AsyncIterator[None]:

@@ -32,6 +32,7 @@ from swarmp2p.control.terms.roster_facts import (
     RoundLimit,
     SeatOffer,
     VoteOrder,
+    WeightLimit,
     Withdrawal,
 )
 from swarmp2p.core.chain_view import View
@@ -99,10 +100,14 @@ class FounderRecords:
             ("days", issued.days),
         ):
             if options.get(argument) not in (None, stored):
-                raise ConfigError(
-                    f"The ticket of {name} has already been issued with {argument}={stored}.",
-                    f"Omit `{argument}`, or replace an unused ticket with renew=True.",
-                )
+                hint = f"Omit `{argument}`, or replace an unused ticket with renew=True."
+                if argument == "max_weight":
+                    if options.get(argument) == self.roster.current.weight_limits.get(issued.address or b""):
+                        continue
+                    hint = (
+                        f"Omit `{argument}`, or change the limit with limit_weight({name!r}, {options.get(argument)})."
+                    )
+                raise ConfigError(f"The ticket of {name} has already been issued with {argument}={stored}.", hint)
         if not issued.used and _admissions_named(self.roster.current, name):
             _log.warning("The new ticket of %s admits nobody, because that member has joined with another one", name)
         return issued
@@ -191,7 +196,8 @@ class FounderRecords:
             tickets[name] = replace(tickets[name], used=False)
         if name in tickets:
             had_seat = tickets[name].seat or tickets[name].address in self.roster.current.seated
-            tickets[name] = replace(tickets[name], seat=had_seat and self.has_validators)
+            limit = self.roster.current.weight_limits.get(tickets[name].address or b"", tickets[name].max_weight)
+            tickets[name] = replace(tickets[name], seat=had_seat and self.has_validators, max_weight=limit)
         issued = plan_ticket(tickets, name, self.has_validators, **options)
         self.sign(*revocations)
         return self.tickets.put(issued)
@@ -211,6 +217,32 @@ class FounderRecords:
         """Record that a member takes its seat. With `renews`, its membership has no end, as if its ticket carried one."""
         renewal = Renewal(key, int(self._now() + MAX_MEMBERSHIP_DAYS * SECONDS_PER_DAY))
         self.sign(SeatOffer(key, is_taken=True), *([renewal] if renews else []))
+
+    def limit_weight(self, name: str, max_weight: int | None) -> None:
+        """Implement `SwarmPeer.limit_weight`."""
+        limit = MAX_MEMBER_AGGREGATION_WEIGHT if max_weight is None else max_weight
+        if isinstance(limit, bool) or not (isinstance(limit, Integral) and 0 < limit <= MAX_MEMBER_AGGREGATION_WEIGHT):
+            raise ConfigError(
+                f"Invalid value for `max_weight`: {max_weight!r:.60}.",
+                f"Pass a positive integer of at most {MAX_MEMBER_AGGREGATION_WEIGHT:,}, or None for no limit.",
+            )
+        self.require_known_names([name])
+        roster = self.roster.current
+        issued = self.tickets.all().get(name)
+        if keys := [admission.key for admission in _admissions_named(roster, name)]:
+            self.sign(
+                *(
+                    WeightLimit(self.next_id(), key, int(limit))
+                    for key in keys
+                    if roster.weight_limits.get(key) != limit
+                )
+            )
+        elif issued is not None and not issued.used:
+            self.tickets.put(replace(issued, max_weight=int(limit)))
+        else:
+            raise ConfigError(
+                f"Cannot limit the weight of {name}, which has been revoked.", "Pass a present member's name."
+            )
 
     def extend(self, days: float) -> None:
         """Grant all present members at least `days` from now."""
@@ -240,7 +272,7 @@ class FounderRecords:
         if (best := round_of_best_model(view, contracts)) == view.head_round:
             raise ConfigError(
                 "Cannot roll back, because the latest model is the best one.",
-                "To return to another round, use `swarmp2p vote rollback`.",
+                "To go back further, name a release, as in roll_back(NAME) or `swarmp2p fleet --rollback NAME`.",
             )
         self._order(contract, ROLLBACK, best, view.head_round, view.ballot)
 
@@ -258,7 +290,7 @@ class FounderRecords:
         pending = self.roster.current.open_order(contract)
         may_reopen = pending is not None and pending.action == CONTINUE and pending.arg < limit
         if view.stop_reason is StopReason.MAX_ROUNDS and (view.best != view.head or has_earlier_best or may_reopen):
-            self.sign(RoundLimit(self._next_id(), contract, limit, view.round))
+            self.sign(RoundLimit(self.next_id(), contract, limit, view.round))
         elif has_earlier_best:
             self._order(contract, RETURN, limit, view.round, view.ballot)
         else:
@@ -281,8 +313,7 @@ class FounderRecords:
 
     def pause(self, contract: Address, seconds: int) -> Pause:
         """Keep the members from training and merging for a time. With 0, end such a pause."""
-        earlier = (fact.id + 1 for fact in self.roster.refresh().facts(Pause))
-        pause = Pause(max([self._next_id(), *earlier]), contract, seconds and int(self._now()) + seconds)
+        pause = Pause(self.next_id(), contract, seconds and int(self._now()) + seconds)
         self.sign(pause)
         return pause
 
@@ -307,7 +338,7 @@ class FounderRecords:
                 self.home,
             )
             return
-        self.sign(RoundLimit(self._next_id(), contract, rounds, view.round if view.phase is Phase.STOPPED else 0))
+        self.sign(RoundLimit(self.next_id(), contract, rounds, view.round if view.phase is Phase.STOPPED else 0))
         limit = self.roster.current.round_limits.get(contract)
         if limit is None or limit.rounds != rounds:
             _log.warning(
@@ -317,18 +348,18 @@ class FounderRecords:
             )
 
     def record_move(self, previous: Address, terms: Manifest, name: str, *, is_ordered: bool) -> None:
-        self.sign(Move(self._next_id(), previous, terms.contract, name, terms.digest.hex(), is_ordered))
+        self.sign(Move(self.next_id(), previous, terms.contract, name, terms.digest.hex(), is_ordered))
 
     def _order(self, contract: Address, action: str, arg: int, round_: int, ballot: int) -> None:
         roster = self.roster.refresh()
         pending = roster.open_order(contract)
         if pending is None or (pending.action, pending.arg, pending.round) != (action, arg, round_):
-            self.sign(VoteOrder(self._next_id(), contract, action, arg, round_, ballot))
+            self.sign(VoteOrder(self.next_id(), contract, action, arg, round_, ballot))
 
-    def _next_id(self) -> int:
-        roster = self.roster.refresh()
-        facts: list[VoteOrder | RoundLimit | Move] = [*roster.orders, *roster.facts(RoundLimit), *roster.facts(Move)]
-        return max([int(self._now() * 1000), *(fact.id + 1 for fact in facts)])
+    def next_id(self) -> int:
+        """Return an ID that is higher than that of any fact which counts."""
+        ids = (getattr(entry.fact, "id", 0) + 1 for entry in self.roster.refresh().counted)
+        return max([int(self._now() * 1000), *ids])
 
 
 def build_admission(issued: IssuedInvitationTicket, start: int) -> Admission:

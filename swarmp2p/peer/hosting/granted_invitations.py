@@ -22,6 +22,13 @@ def _build_invitation(terms: Manifest, key: Address, term: int, max_weight: int,
     return Invitation(terms.chain_id, terms.contract, body)
 
 
+def is_renewal_due(roster: Roster, member: Member) -> bool:
+    """Return whether the roster grants an enrolled member a longer membership or another limit than the contract has."""
+    if not member.status.enrolled or (expires := roster.expiries.get(member.address)) is None:
+        return False
+    return member.expires < expires or member.max_weight != roster.max_weight(member.address, member)
+
+
 def complete_invitation(
     roster: Roster, terms: Manifest, domain: bytes, host: Key, invitee: Member | Address, max_weight: int
 ) -> Invitation | None:
@@ -69,9 +76,9 @@ def sign_due_invitations(
         if key in opposed:
             continue
         if (member := on_chain.get(key)) is None:
-            due |= {(key, 0, max_weight, expires) for max_weight in (0, admission.max_weight)}
-        elif member.status.enrolled and member.expires < expires:
-            due.add((key, member.term, member.max_weight, expires))
+            due |= {(key, 0, max_weight, expires) for max_weight in (0, roster.max_weight(key))}
+        elif is_renewal_due(roster, member):
+            due.add((key, member.term, roster.max_weight(key, member), max(expires, member.expires)))
     facts = []
     for values in sorted(due - signed):
         (signature,) = _build_invitation(terms, *values).signed(cofounder, domain).signatures

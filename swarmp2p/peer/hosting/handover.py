@@ -17,7 +17,7 @@ from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.handover_format import encode_handover
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster import Roster
-from swarmp2p.control.terms.roster_facts import Origin
+from swarmp2p.control.terms.roster_facts import Growth, Origin, Release, Restoration
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.handover import EarlierModel, EarlierTraining
 from swarmp2p.core.merge_tally import MergeTally
@@ -49,10 +49,11 @@ class History:
     lineage: Sequence[Digest]
 
     @classmethod
-    async def read(cls, home: Path, terms: Manifest, contract: Control) -> Self:
+    async def read(cls, home: Path, terms: Manifest, contract: Control, start_round: int = 0) -> Self:
+        """Read a chain. `start_round` is that of a further model which the successor may start from."""
         view = await contract.state()
         tallies = {}
-        for round_ in {view.head_round, view.best_round}:
+        for round_ in {view.head_round, view.best_round, start_round or view.head_round}:
             tally = await MergeCounter(home, terms, contract).count(replace(view, head_round=round_), asks_chain=True)
             if tally is not None:
                 tallies[round_] = tally
@@ -83,11 +84,13 @@ class HandoverPlan:
         source: Those terms.
         origin: The source's model and its number of merges, still without the successor's contract.
         earlier: Everything else. Its digests are those in the source.
+        growth: How the successor's model differs from the source's, if it does, and also still without the contract.
     """
 
     source: Manifest
     origin: Origin
     earlier: EarlierTraining
+    growth: Growth | None = None
 
     @property
     def initial(self) -> EarlierModel:
@@ -177,6 +180,28 @@ def plan_handover(
     return HandoverPlan(terms, successor_origin, earlier)
 
 
+def plan_return(
+    terms: Manifest, roster: Roster, history: History | None, target: Release | Restoration
+) -> HandoverPlan:
+    """Plan a handover from the model of a release or an order, which replaces the best one.
+
+    `history` needs the tally of the model's round if the swarm `terms` has merged it.
+    """
+    digest = bytes.fromhex(target.digest)
+    contract_round = target.contract_round if target.contract == terms.contract and history is not None else 0
+    merges = 0 if history is None else history.view.merged_rounds
+    plan = plan_handover(terms, roster, history, Merge(contract_round, merges, digest))
+    initial = plan.initial
+    if initial.digest != digest or not initial.number:  # The contributions to a model from long ago are not known.
+        number = target.training_round
+        first = roster.first_part(terms.contract)
+        same = (each for each in roster.releases.values() if each.digest == target.digest)
+        round_ = next((each.round for each in same if roster.first_part(each.contract) == first), 0)
+        initial = EarlierModel(digest, number, MergeTally(uncounted_merges=number), round_)
+    origin = plan.origin if initial.digest == plan.initial.digest else replace(plan.origin, ancestors="")
+    return replace(plan, origin=origin, earlier=replace(plan.earlier, initial=initial, best=initial, needs_vote=False))
+
+
 def _inherit_model(
     model: ModelSummary, summary: TrainingSummary, history: History, earlier_merges: int, origin: Origin
 ) -> EarlierModel:
@@ -202,11 +227,12 @@ def sign_handover(records: FounderRecords, plan: HandoverPlan, successor: Manife
     origin = replace(plan.origin, contract=successor.contract)
     if earlier.best is not None and earlier.best.digest == plan.initial.digest:
         earlier = replace(earlier, best=replace(earlier.best, digest=successor.genesis))
-    if not has_same_metric(plan.source, successor):
+    if plan.growth is not None or not has_same_metric(plan.source, successor):
         earlier = replace(earlier, best=None, needs_vote=False)
     if successor.genesis != plan.initial.digest:  # The method or the rule has changed, and with it the models' tensors.
         origin = replace(origin, ancestors="")
-    records.sign(origin, encode_handover(successor.contract, earlier, plan.source.rule))
+    growth = [] if plan.growth is None else [replace(plan.growth, contract=successor.contract)]
+    records.sign(origin, encode_handover(successor.contract, earlier, plan.source.rule), *growth)
 
 
 def has_same_metric(one: Manifest, other: Manifest) -> bool:

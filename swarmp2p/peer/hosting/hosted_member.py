@@ -34,6 +34,8 @@ from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.approval import Approve, is_approved
+from swarmp2p.peer.hosting.deletion import delete_home_files
+from swarmp2p.peer.hosting.early_moves import follow_with_new_learner, leave_deleted_experiment
 from swarmp2p.peer.hosting.ending import refuse_merges_in_left_contracts
 from swarmp2p.peer.hosting.experiments import is_switch_unfinished, select_experiment
 from swarmp2p.peer.hosting.following import Follower, StageMove
@@ -59,7 +61,7 @@ from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
 from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
 from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.method_choice import take_swarm_method
-from swarmp2p.peer.options import DEFAULT_LISTEN_ADDRESSES, PeerOptions
+from swarmp2p.peer.options import DEFAULT_LISTEN_ADDRESSES, ExcessiveWeight, PeerOptions
 from swarmp2p.peer.startup import (
     OpenedPeerResources,
     PeerNetwork,
@@ -268,6 +270,11 @@ async def start_member(
         if seats is not None and description.holds_listed_seat:
             seat = _take_seat(home, replace(setup, options=options), reach, seats, roster, settings.validator_port)
             network, validator = await stack.enter_async_context(seat)
+        if follower is not None and description.follows_orders and not setup.is_errand:
+            stored = load_manifest(setup.manifest)
+            if stored.contract in roster.current.deleted:
+                await leave_deleted_experiment(home, stored, roster.current, options, follower)
+            await follow_with_new_learner(home, stored, options, follower)
         if on_chain_ready is not None:
             await on_chain_ready(reach, network)
             description = describe_home(home.path, setup.manifest)
@@ -287,6 +294,8 @@ async def start_member(
         if description.role is Role.FOUNDER:
             records = FounderRecords(home.path, home.key, roster)
             await trio.to_thread.run_sync(migrate_home, home.path, records, terms.contract)
+        if description.follows_orders and roster.current.deleted:
+            await trio.to_thread.run_sync(delete_home_files, home, roster.current, terms.contract)
         opening = open_resources(home, terms, options, reach, network, fallbacks(), roster)
         async with nullcontext() if follower is None else follower.explaining_wrong_chain():
             resources = await stack.enter_async_context(opening)
@@ -397,10 +406,10 @@ async def _with_renewal[ResultT](
     description: HomeDescription,
     options: PeerOptions,
 ) -> ResultT:
-    """Call `start`, which enrolls. If the stored invitation no longer does, try again with one from the founder."""
+    """Call `start`, which enrolls. If the stored invitation no longer suffices, try again with one from the founder."""
     try:
         return await start(options)
-    except InvitationRefused:
+    except (InvitationRefused, ExcessiveWeight):
         if description.role is not Role.TICKET_HOLDER or options.read_invitation() != description.invitation:
             raise
         ask = Follower(resources.home, resources.manifest, description, resources.roster, None).ask

@@ -422,7 +422,8 @@ class _Negotiation:
                 "The founder asks this member to run a validator.", "Pass allow_validator=True to agree."
             )
         manifest = terms.manifest
-        await _require_suitable_terms(terms, self._setup, self._previous)
+        limits = RosterFile(self._home.path, self._ticket.address).current.weight_limits
+        await _require_suitable_terms(terms, self._setup, self._previous, is_capped=self._home.key.address in limits)
         if manifest.schema != self._fitting_schema:
             await require_learner_fits(self._learner, await _download_schema(self._founder, offer, manifest))
             self._fitting_schema = manifest.schema
@@ -507,15 +508,17 @@ def _verify_terms(offer: MembershipOffer, manifest: Manifest, ticket: Invitation
     return Terms(manifest, offer.you, offer.days, offer.max_weight, offer.seat, offer.genesis or "")
 
 
-async def _require_suitable_terms(terms: Terms, setup: MemberSetup, previous: Manifest | None) -> None:
+async def _require_suitable_terms(
+    terms: Terms, setup: MemberSetup, previous: Manifest | None, *, is_capped: bool
+) -> None:
     if previous is None and setup.manifest.exists():
         stored = load_manifest(setup.manifest)
         if (stored.chain_id, stored.contract) != (terms.manifest.chain_id, terms.manifest.contract):
             raise _other_swarm_error(setup.manifest)
-    if isinstance(weight := setup.options.weight, int) and weight > terms.max_weight > 0:
+    if isinstance(weight := setup.options.weight, int) and weight > terms.max_weight > 0 and not is_capped:
         raise ConfigError(
             f"The weight {weight} exceeds the ticket's maximum of {terms.max_weight}.",
-            "Pass a smaller `weight`, or ask the founder to renew the ticket with a larger `max_weight`.",
+            "Pass a smaller `weight`, or ask the founder to call limit_weight() or run `swarmp2p fleet --weight-limit`.",
         )
     require_options_fit_terms(setup.options, terms.manifest)
     if terms.seat:

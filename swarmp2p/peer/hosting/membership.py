@@ -19,11 +19,14 @@ from swarmp2p.control.terms.roster_facts import RoundLimit
 from swarmp2p.core.errors import ConfigError, NotAMember, PeerUnreachable, SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.good_model import read_good_model
 from swarmp2p.peer.hosting.approval import Approve, read_approved_rounds, review_further_rounds
+from swarmp2p.peer.hosting.deletion import execute_deletions, record_deletions
 from swarmp2p.peer.hosting.following import FOUNDER_START_TIMEOUT, Follower
 from swarmp2p.peer.hosting.founder_contact import FIRST_INQUIRY_DELAY, FounderOutdated, watch_standing
 from swarmp2p.peer.hosting.founder_duties import FounderDuties, keep_members_recorded
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.kept_models import GoodModelCollector, keep_releases
 from swarmp2p.peer.hosting.member_notices import MemberNotices
 from swarmp2p.peer.hosting.membership_report import list_orders
 from swarmp2p.peer.hosting.more_rounds import MoreRounds, find_due_limit, find_order_to_return
@@ -59,6 +62,10 @@ class Membership:
         self.records: FounderRecords | None = None
         self._follower: Follower | None = None
         self._has_waited_for_roster = False
+        ctx.experiment.follows_orders = follows_orders
+        if follows_orders and (good := read_good_model(ctx.site.home.path, ctx.manifest.contract)) is not None:
+            ctx.experiment.good_model = good
+            ctx.files.good_models[ctx.store.me] = good.digest
 
     async def start_as_founder(
         self, nursery: trio.Nursery, report: Callable[[str], object], rounds: int | None, *, can_restart: bool
@@ -82,6 +89,10 @@ class Membership:
         await nursery.start(keep_spending_recorded, ctx, notices)
         nursery.start_soon(follow_relays, ctx)
         nursery.start_soon(retire_relays, ctx, notices.relays, report)
+        nursery.start_soon(keep_releases, ctx)
+        nursery.start_soon(GoodModelCollector(ctx, self.records, notices, self.exchange.apply).run)
+        nursery.start_soon(partial(execute_deletions, ctx, notices, can_restart=False))
+        nursery.start_soon(record_deletions, ctx, self.records, notices, self.exchange.apply)
         return self.records
 
     def _open_records(self) -> FounderRecords:
@@ -110,8 +121,10 @@ class Membership:
         if not self.follows_orders:
             return
         ctx.experiment.approved_rounds = read_approved_rounds(ctx.site.home.path, ctx.manifest, approve)
-        MemberNotices(ctx)
+        notices = MemberNotices(ctx)
         await nursery.start(self.orders.run)
+        nursery.start_soon(keep_releases, ctx)
+        nursery.start_soon(partial(execute_deletions, ctx, notices, can_restart=follower.can_restart))
         nursery.start_soon(follow_relays, ctx)
         if ctx.experiment.approved_rounds is not None:
             nursery.start_soon(review_further_rounds, ctx, approve)

@@ -1,23 +1,40 @@
 """The members and the founder's orders as users see them, derived from the roster and the contract's state."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from multiformats import CID
+
 from swarmp2p.control.terms.ballot import votes_needed
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.pending_decisions import list_open_decisions
+from swarmp2p.control.terms.pending_decisions import describe_restoration, list_decisions, list_open_decisions
 from swarmp2p.control.terms.roster import Roster
-from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP, Renewal, Revocation, VoteOrder
+from swarmp2p.control.terms.roster_facts import (
+    CONTINUE,
+    RETURN,
+    ROLLBACK,
+    STOP,
+    Deletion,
+    Release,
+    Renewal,
+    Restoration,
+    Revocation,
+    VoteOrder,
+    WeightLimit,
+)
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.training_summary import TrainingSummary
 from swarmp2p.core.types import Address, Phase, Status
+from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.status.status_text import list_first_names
 
 _RETURN_DESCRIPTION = "return to the best model"
+_MAX_UNIX_TIME = 2**37
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +50,9 @@ class MemberInfo:
         expires: The end of its membership, or of its ticket's validity. None if it is revoked.
         last_round: The last round to which it submitted an update, or None if it has not or is no longer enrolled.
         seat: Whether it has a validator's seat, or its ticket carries one.
+        max_weight: The limit on its weight, or None if it has none or does not train.
+        last_good_round: If the best model has collapsed on its validation data, the round of the model that it has kept.
+            That is 0 if the round is unknown.
     """
 
     name: str
@@ -41,6 +61,33 @@ class MemberInfo:
     expires: datetime | None
     last_round: int | None
     seat: bool
+    max_weight: int | None = None
+    last_good_round: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ReleaseInfo:
+    """A name for one merged model, which the members keep. `str` describes it in a sentence.
+
+    Attributes:
+        name: The name, which never stands for another model.
+        cid: The model's CID.
+        training_round: The round that merged it, from the start of the training, or None if that is unknown.
+        time: When it was released.
+        proposal: While other founders have to sign the release, the ID with which they do so.
+    """
+
+    name: str
+    cid: CID
+    training_round: int | None
+    time: datetime
+    proposal: str | None = None
+
+    def __str__(self) -> str:
+        origin = "" if self.training_round is None else f", from round {self.training_round}"
+        if self.proposal is None:
+            return f"The release {self.name} is {self.cid}{origin}."
+        return f"The release {self.name} of {self.cid}{origin} waits for other founders to sign {self.proposal}."
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,12 +95,16 @@ class Order:
     """The progress of one of the founder's orders. `str` describes it in a sentence.
 
     Attributes:
-        action: "revoke", "renew", "stop", "rollback" or "continue", and while signatures are missing, "admit" or "seat".
+        action: "revoke", "renew", "limit", "delete", "stop", "rollback", "return" or "continue", and while signatures are
+            missing, "admit", "seat" or "release".
         description: What was ordered, such as "revoke lathe".
         state: "pending", "done", or "cancelled" if a later order or the swarm's end has overtaken it.
         waits_for: What a pending order still needs, and otherwise None.
-        member: The name of the member to revoke or admit, and otherwise None.
+        member: The name of the member to revoke, admit or limit, and otherwise None.
         proposal: While other founders have to sign the order, the ID with which they do so.
+        experiment: The name of the experiment to delete, and otherwise None.
+        confirmed_by: The names of the members that have confirmed a deletion.
+        remains: What a deletion does not remove.
     """
 
     action: str
@@ -62,10 +113,45 @@ class Order:
     waits_for: str | None = None
     member: str | None = None
     proposal: str | None = None
+    experiment: str | None = None
+    confirmed_by: tuple[str, ...] = ()
+    remains: str = ""
 
     def __str__(self) -> str:
         progress = f"is {self.state}" if self.waits_for is None else f"waits for {self.waits_for}"
-        return f"The order to {self.description} {progress}."
+        confirmed = f" Confirmed by: {list_first_names(self.confirmed_by)}." if self.confirmed_by else ""
+        return f"The order to {self.description} {progress}.{confirmed}"
+
+
+def list_releases(roster: Roster, manifest: Manifest) -> list[ReleaseInfo]:
+    """Return the releases, with the newest one last."""
+    return [describe_release(release, roster, manifest) for release in reversed(roster.releases.values())]
+
+
+def describe_release(release: Release, roster: Roster, manifest: Manifest) -> ReleaseInfo:
+    proposal = None
+    for decision in [] if release.name in roster.all_releases else list_decisions(roster, manifest):
+        fact = decision.entries[0].fact
+        if isinstance(fact, Release) and (fact.name, fact.digest) == (release.name, release.digest):
+            proposal = decision.id
+    model = cid(bytes.fromhex(release.digest), release.size)
+    time = datetime.fromtimestamp(min(max(0, release.id) // 1000, _MAX_UNIX_TIME), UTC)
+    return ReleaseInfo(release.name, model, release.training_round or None, time, proposal)
+
+
+def describe_collapse(roster: Roster, manifest: Manifest) -> str:
+    """Name the members for which the best model has collapsed, and the way back. Return "" if there are none."""
+    if not (reports := roster.good_models(manifest.contract)):
+        return ""
+    names = name_members(roster, manifest)
+    members = [
+        names.get(each.key, f"0x{each.key.hex()}") + (f" (round {each.training_round})" if each.training_round else "")
+        for each in reports
+    ]
+    return (
+        f"The best model is far worse than an earlier one for {list_first_names(members)}. If a member's data is faulty, "
+        'revoke it. Then return to the last good model with roll_back("good") or `swarmp2p fleet --rollback good`.'
+    )
 
 
 def list_members(
@@ -78,9 +164,10 @@ def list_members(
     has_validators: bool = False,
 ) -> list[MemberInfo]:
     """Return the founder, and then the others by name, with revoked keys before their replacements."""
-    names = _name_members(roster, manifest)
+    names = name_members(roster, manifest)
     enrolled = {member.owner: member for member in view.members if member.status.enrolled}
     seated = list_seats(roster, manifest, has_validators=has_validators)
+    good_rounds = {each.key: each.training_round for each in roster.good_models(manifest.contract)}
     infos = []
     for key in {*enrolled, *roster.names}:
         member = enrolled.get(key)
@@ -94,6 +181,8 @@ def list_members(
                 expires=None if state == "revoked" or not expires else datetime.fromtimestamp(expires, UTC),
                 last_round=None if member is None else member.last_round or None,
                 seat=key in seated,
+                max_weight=None if member is None else _as_limit(member.max_weight),
+                last_good_round=good_rounds.get(key),
             )
         )
     for name, issued in tickets.items():
@@ -101,11 +190,18 @@ def list_members(
             infos.append(MemberInfo(name, "revoked", None, None, None, seat=False))
         elif not issued.used and name not in {admission.name for admission in roster.current_admissions}:
             state = "ticket expired" if issued.has_expired else "invited"
-            infos.append(MemberInfo(name, state, None, issued.valid_until, None, issued.seat and has_validators))
+            has_seat = issued.seat and has_validators
+            infos.append(
+                MemberInfo(name, state, None, issued.valid_until, None, has_seat, _as_limit(issued.max_weight))
+            )
     founder = f"0x{manifest.founders[0].hex()}"
     return sorted(
         infos, key=lambda info: (info.address != founder, info.name, info.state != "revoked", info.address or "")
     )
+
+
+def _as_limit(max_weight: int) -> int | None:
+    return max_weight if 0 < max_weight < MAX_MEMBER_AGGREGATION_WEIGHT else None
 
 
 def list_seats(roster: Roster, manifest: Manifest, *, has_validators: bool) -> set[Address]:
@@ -123,7 +219,7 @@ def _describe_state(member: Member | None, view: View, expires: int, now: float)
     return "active" if view.active >> member.index & 1 else "idle"
 
 
-def _name_members(roster: Roster, manifest: Manifest) -> dict[Address, str]:
+def name_members(roster: Roster, manifest: Manifest) -> dict[Address, str]:
     return roster.names | ({manifest.founders[0]: NodeSettings().name} if len(manifest.founders) == 1 else {})
 
 
@@ -133,23 +229,37 @@ def list_orders(
     """Return the revocations, the renewals and the votes that were ordered. `connected` includes the caller, if known."""
     report = _OrderReport(roster, manifest, summary, connected)
     votes = [report.describe_vote(order) for order in roster.orders if order.contract == manifest.contract]
-    if _has_returned_to_best(roster, manifest.contract):
-        votes.insert(0, Order(RETURN, _RETURN_DESCRIPTION, "done"))
+    if (cause := _find_executed_return(roster, manifest.contract)) is not None:
+        votes.insert(0, Order(RETURN, _describe_return(cause, roster), "done"))
     renewals = [report.describe_renewals()] if roster.facts(Renewal) else []
     return [
         *report.describe_revocations(),
         *renewals,
+        *report.describe_weight_limits(),
+        *report.describe_deletions(),
         *votes,
         *report.describe_raised_limit(),
         *report.describe_unsigned(),
     ]
 
 
-def _has_returned_to_best(roster: Roster, contract: Address) -> bool:
-    """Return whether a swarm is the result of an order to return, which was given in its predecessor."""
+def _describe_return(order: VoteOrder, roster: Roster) -> str:
+    return describe_restoration(order, roster) if isinstance(order, Restoration) else _RETURN_DESCRIPTION
+
+
+def _find_executed_return(roster: Roster, contract: Address) -> VoteOrder | None:
+    """Return the order to return whose result a swarm is. It was given in its predecessor."""
     source = roster.origin_of(contract).source
     returns = (order for order in roster.orders if order.contract == source and order.action == RETURN)
-    return any(roster.outcomes.get(str(order.id)) for order in returns)
+    return next((order for order in returns if roster.outcomes.get(str(order.id))), None)
+
+
+def find_order(orders: Sequence[Order], action: str, subject: str) -> Order:
+    """Return the last order with an action on a member or an experiment. A limit on an unused ticket needs none."""
+    matching = (
+        each for each in reversed(orders) if each.action == action and subject in (each.member, each.experiment)
+    )
+    return next(matching, None) or Order(action, f"{action} {subject}", "done", member=subject)
 
 
 def describe_renewals(roster: Roster, manifest: Manifest, summary: TrainingSummary) -> Order:
@@ -168,7 +278,7 @@ class _OrderReport:
         self._view = view
         self._connected = connected
         self._summary = summary
-        self._names = _name_members(roster, manifest)
+        self._names = name_members(roster, manifest)
         self._enrolled = [member for member in view.members if member.status.enrolled]
         self._to_expel = [member for member in self._enrolled if member.owner in roster.revoked]
 
@@ -195,13 +305,73 @@ class _OrderReport:
             return Order("renew", "renew the memberships", "pending", f"{self._list(due)} to reach the founder")
         return Order("renew", "renew the memberships", "done")
 
+    def describe_weight_limits(self) -> Iterator[Order]:
+        roster = self._roster
+        enrolled = {member.owner: member for member in self._enrolled}
+        for key, limit in sorted(roster.weight_limits.items(), key=lambda item: self._name(item[0])):
+            if key in roster.revoked:
+                continue
+            name = self._name(key)
+            description = (
+                f"limit the weight of {name} to {limit}" if _as_limit(limit) else f"lift the weight limit of {name}"
+            )
+            if (member := enrolled.get(key)) is not None and member.max_weight != roster.max_weight(key, member):
+                yield Order("limit", description, "pending", f"{self._list([member])} to reach the founder", name)
+            else:
+                yield Order("limit", description, "done", member=name)
+
+    def describe_deletions(self) -> Iterator[Order]:
+        roster = self._roster
+        for deletion in roster.deletions:
+            admitted = [each for each in roster.admissions.values() if each.time <= deletion.id // 1000]
+            keys = {self._manifest.founders[0], *(each.key for each in admitted)}
+            missing = {key for key in keys if deletion in roster.unconfirmed_deletions(key)}
+            awaited = sorted(map(self._name, missing - roster.revoked))
+            yield Order(
+                "delete",
+                f"delete the experiment {deletion.name!r}",
+                "pending" if awaited else "done",
+                f"{list_first_names(awaited)} to confirm" if awaited else None,
+                experiment=deletion.name,
+                confirmed_by=(*sorted(map(self._name, keys - missing)),),
+                remains=self._describe_remains(
+                    deletion.contracts.split(), sorted(map(self._name, missing & roster.revoked))
+                ),
+            )
+
+    def _describe_remains(self, contracts: Collection[str], revoked: Sequence[str]) -> str:
+        roster = self._roster
+        sentences = [
+            "The blockchain keeps the members' addresses, their weights, any scores that they reported, and the hashes of "
+            "the models and updates, but no model. The roster keeps their names and contributions.",
+            "Exported files, backups and copies that others have fetched over IPFS are out of reach.",
+        ]
+        if revoked:
+            sentences.append(f"So are the homes of the revoked members: {list_first_names(revoked)}.")
+        heirs = set()
+        for move in roster.moves.values():
+            source = move.contract
+            while source and source.hex() not in contracts:
+                source = roster.origin_of(source).source
+            if source and move.contract not in roster.deleted:
+                heirs.add(move.name)
+        if heirs:
+            sentences.append(
+                f"These experiments started from its model, and keep what it had learned: {', '.join(sorted(heirs))}. To "
+                "forget a member, start one without `start_from`, and delete them too."
+            )
+        return " ".join(sentences)
+
     def describe_unsigned(self) -> Iterator[Order]:
         for decision in list_open_decisions(self._roster, self._manifest, self._view):
             others = [self._name(key) for key in self._manifest.founders if key not in decision.signers]
             missing = decision.needed - len(decision.signers)
             some = "" if missing == len(others) else f"{missing} of "
             waits_for = f"{some}{list_first_names(others)} to sign {decision.id}"
-            yield Order(decision.action, decision.description, "pending", waits_for, decision.member, decision.id)
+            fact = decision.entries[0].fact
+            member = self._name(fact.key) if isinstance(fact, WeightLimit) else decision.member
+            experiment = fact.name if isinstance(fact, Deletion) else None
+            yield Order(decision.action, decision.description, "pending", waits_for, member, decision.id, experiment)
 
     def describe_raised_limit(self) -> Iterator[Order]:
         """Yield the order for more rounds, unless it has become one to vote."""
@@ -230,7 +400,7 @@ class _OrderReport:
             STOP: "stop",
             ROLLBACK: self._describe_rollback(order.arg),
             CONTINUE: self._describe_limit(order.arg),
-            RETURN: _RETURN_DESCRIPTION,
+            RETURN: _describe_return(order, self._roster),
         }
         description = descriptions.get(order.action, order.action)
         is_open = order == self._roster.open_order(order.contract)

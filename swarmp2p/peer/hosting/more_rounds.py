@@ -1,4 +1,4 @@
-"""How a founder continues a swarm from its latest model, or from a best model that an earlier contract has merged.
+"""How a founder continues a swarm from its latest model, a release, a last good model or an earlier contract's best one.
 
 The contract returns only to its own best model. If that is the wanted one, the members vote for it. Otherwise, the
 experiment is handed over to another *part*: a swarm with the same terms whose initial model is the wanted one.
@@ -13,7 +13,9 @@ import trio
 
 from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.control.chain.contract import SwarmContract
-from swarmp2p.control.terms.roster_facts import RETURN, RoundLimit, VoteOrder
+from swarmp2p.control.terms.pending_decisions import describe_restoration
+from swarmp2p.control.terms.roster_facts import RETURN, Completion, Restoration, RoundLimit, VoteOrder
+from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.training_summary import ModelSummary
 from swarmp2p.core.types import Phase
@@ -25,7 +27,7 @@ from swarmp2p.peer.hosting.orders import find_order_to_continue
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 
 if TYPE_CHECKING:
-    from swarmp2p.peer.hosting.handover import History
+    from swarmp2p.peer.hosting.handover import HandoverPlan, History
 
 _log = logging.getLogger(__name__)
 
@@ -37,7 +39,7 @@ def find_due_limit(ctx: Context) -> RoundLimit | None:
 
 
 def find_order_to_return(ctx: Context) -> VoteOrder | None:
-    """Return the open order to continue from an earlier contract's best model, if there is one."""
+    """Return the open order to continue from a model to which the contract cannot return, if there is one."""
     order = ctx.site.roster.current.open_order(ctx.manifest.contract)
     return order if order is not None and order.action == RETURN else None
 
@@ -70,7 +72,7 @@ class MoreRounds:
         ctx = self._ctx
         view = ctx.view
         if (order := find_order_to_return(ctx)) is not None:
-            await self._return_to_best(order)
+            await (self._restore(order) if isinstance(order, Restoration) else self._return_to_best(order))
             return
         limit = find_due_limit(ctx)
         order = find_order_to_continue(ctx)
@@ -116,11 +118,35 @@ class MoreRounds:
             self._records.order_return_by_vote, ctx.manifest.contract, summary.view, order.arg
         )
 
-    async def _read_history(self) -> "History":
+    async def _restore(self, order: Restoration) -> None:
+        from swarmp2p.peer.hosting.handover import plan_return  # Small devices do without it.
+
+        ctx = self._ctx
+        digest = bytes.fromhex(order.digest)
+        ctx.files.good_models[b""] = digest  # The member that has reported it may recover in the meantime.
+        if not self._can_have_parts():
+            _log.warning(
+                "This swarm cannot return to an earlier model, because it has rewards or members without tickets"
+            )
+            await trio.to_thread.run_sync(self._records.sign, Completion(str(order.id), took_effect=False))
+            return
+        if not (self._can_restart and await ctx.stored_models.try_to_fetch(digest)):
+            return
+        if ctx.view.phase is not Phase.STOPPED:
+            await pause_training(ctx, self._records, self._exchange)
+        history = await self._read_history(order.contract_round)
+        roster = ctx.site.roster.current
+        plan = plan_return(ctx.manifest, roster, history, order)
+        plan = replace(plan, earlier=replace(plan.earlier, has_strict_votes=ctx.was_founded_strict))
+        raised = roster.raised_limit(ctx.manifest.contract, history.view)
+        self._report(f"The swarm follows the order to {describe_restoration(order, roster)}.")
+        await self._hand_over(history.view, plan, max(order.arg, raised.rounds if raised else 0))
+
+    async def _read_history(self, start_round: int = 0) -> "History":
         from swarmp2p.peer.hosting.handover import History  # Small devices do without it.
 
         ctx = self._ctx
-        return await History.read(ctx.site.home.path, ctx.manifest, ctx.contract)
+        return await History.read(ctx.site.home.path, ctx.manifest, ctx.contract, start_round)
 
     def _can_have_parts(self) -> bool:
         """A treasury is bound to its contract, and a member without a ticket could not follow."""
@@ -131,7 +157,7 @@ class MoreRounds:
         return can_deploy and can_all_follow and ctx.manifest.rewards is None
 
     async def _found_next_part(self, history: "History", kind: ModelKind, limit: int) -> None:
-        from swarmp2p.peer.hosting import handover, succession  # Small devices do without them.
+        from swarmp2p.peer.hosting import handover  # Small devices do without it.
 
         ctx = self._ctx
         view = history.view
@@ -140,10 +166,16 @@ class MoreRounds:
         model = summary.best if kind == "best" else summary.latest
         start = Merge(model.contract_round, view.merged_rounds, model.digest)
         plan = handover.plan_handover(ctx.manifest, roster, history, start, has_strict_votes=ctx.was_founded_strict)
+        self._report(f"The swarm continues from its {kind} model{_describe_round(model)}.")
+        await self._hand_over(view, plan, limit)
+
+    async def _hand_over(self, view: View, plan: "HandoverPlan", limit: int) -> None:
+        from swarmp2p.peer.hosting import succession  # Small devices do without it.
+
+        ctx = self._ctx
         terms = replace(ctx.manifest, max_rounds=max(1, remaining_rounds(limit, view.merged_rounds)))
         terms = succession.waiting_for(terms, succession.count_last_trainers(view, ctx.site.revoked))
-        file = await trio.to_thread.run_sync(ctx.content.path, model.digest)
-        self._report(f"The swarm continues from its {kind} model{_describe_round(model)}.")
+        file = await trio.to_thread.run_sync(ctx.content.path, plan.initial.digest)
         await succession.hand_over(
             ctx, self._records, current_experiment(ctx.site.home.path), terms, file, plan, self._report
         )

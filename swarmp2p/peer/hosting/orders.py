@@ -17,6 +17,7 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.messages import Vote
 from swarmp2p.core.types import NO_ADDRESS, Address, Phase, Status, VoteKind
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.granted_invitations import complete_invitation
 from swarmp2p.peer.hosting.renewals import Renewals
 
 _log = logging.getLogger(__name__)
@@ -89,11 +90,21 @@ class OrderService:
 
     async def _renew(self) -> None:
         ctx = self._ctx
-        if self._renewal is None or (me := ctx.view.member(ctx.store.me)) is None or not me.status.enrolled:
+        if (me := ctx.view.member(ctx.store.me)) is None or not me.status.enrolled:
+            return
+        roster = ctx.site.roster.current
+        max_weight = roster.max_weight(me.address, me)
+        if (
+            max_weight != me.max_weight and me.address == ctx.site.roster.founder
+        ):  # Nobody sends the host its own invitation.
+            self._renewal = complete_invitation(roster, ctx.manifest, ctx.domain, ctx.site.key, me, max_weight)
+        if self._renewal is None:
             return
         invite = self._renewal.invite
-        keeps_terms = invite.term == me.term and invite.max_weight == me.max_weight and not invite.stake
-        if keeps_terms and invite.expires > max(me.expires, ctx.clock()):
+        if invite.term == me.term and invite.max_weight != max_weight:  # It may have overtaken the roster's new limit.
+            return
+        is_news = invite.expires > me.expires or max_weight != me.max_weight
+        if invite.term == me.term and not invite.stake and is_news and invite.expires > ctx.clock():
             addresses = trim_multiaddrs_to_contract_limit(ctx.host.multiaddrs())
             await enroll_as_swarm_member(ctx.contract, ctx.manifest, ctx.config, self._renewal, addresses, ctx.clock())
             _log.info("Renewed this peer's membership with an invitation from the founder")

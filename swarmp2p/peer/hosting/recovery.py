@@ -17,10 +17,12 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import StopReason
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.ml.merge.registry import rule_from_id
+from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.saved_models import Merge, write_exported_model
 from swarmp2p.peer.hosting.cofounder import find_expelled_in
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.grown_model import grow_start_model
 from swarmp2p.peer.hosting.handover import History, plan_handover
 from swarmp2p.peer.hosting.member_histories import MemberHistories, ReportedSwarm
 from swarmp2p.peer.hosting.model_conversion import convert_like
@@ -134,8 +136,13 @@ class Recovery:
             plan = plan.for_experiment(origin.start_from)
             # The members that know a later merge must follow too.
             plan = replace(plan, origin=replace(plan.origin, merges=self._histories.accepted_models(swarm)[0].merges))
-            if terms.schema != swarm.terms.schema:
-                template = ctx.site.home.path / INITIAL_MODEL_FILE
+            template = ctx.site.home.path / INITIAL_MODEL_FILE
+            if (growth := roster.growth_of(terms.contract)) is not None:
+                trained = rule_from_id(swarm.terms.rule).weights_schema(read_schema(model))
+                source_file, model = model, model.with_suffix(".converted")
+                await grow_start_model(ctx.site.home.path, source_file, trained, template, model)
+                plan = replace(plan.with_best(None), growth=growth)
+            elif terms.schema != swarm.terms.schema:
                 model = await trio.to_thread.run_sync(convert_like, model, model.with_suffix(".converted"), template)
                 plan = await trio.to_thread.run_sync(store_best_model, plan, None, model, ctx.rule, ctx.content)
         else:

@@ -8,11 +8,11 @@ from swarmp2p.core.errors import InvitationRefused, MessageRefused
 from swarmp2p.core.types import Address
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.documents import DocumentType
-from swarmp2p.peer.hosting.granted_invitations import complete_invitation
+from swarmp2p.peer.hosting.granted_invitations import complete_invitation, is_renewal_due
 
 
 class Renewals(DocumentType):
-    """The founder's renewal for each member whose membership is shorter than the roster grants.
+    """The founder's renewal for each member whose membership is shorter than the roster grants, or has another limit.
 
     Args:
         ctx: The peer of the founder or of a member.
@@ -35,9 +35,10 @@ class Renewals(DocumentType):
         granted = roster.expiries
         signatures = roster.digest[:16] if roster.rule.cofounders else ""  # A new entry may complete an invitation.
         return {
-            f"{member.address.hex()}-{member.term}-{granted[member.address]}-{ctx.view.round}-{signatures}": member
+            f"{member.address.hex()}-{member.term}-{granted[member.address]}-{roster.max_weight(member.address, member)}-"
+            f"{ctx.view.round}-{signatures}": member
             for member in ctx.view.members
-            if member.status.enrolled and member.expires < granted.get(member.address, 0)
+            if is_renewal_due(roster, member)
         }
 
     def ids(self) -> Collection[str]:
@@ -50,7 +51,8 @@ class Renewals(DocumentType):
         ctx = self._ctx
         member = self._find_due()[id_]
         roster = ctx.site.roster.current
-        invitation = complete_invitation(roster, ctx.manifest, ctx.domain, ctx.site.key, member, member.max_weight)
+        max_weight = roster.max_weight(member.address, member)
+        invitation = complete_invitation(roster, ctx.manifest, ctx.domain, ctx.site.key, member, max_weight)
         if invitation is None:
             raise KeyError(id_)
         return invitation.to_json().encode()

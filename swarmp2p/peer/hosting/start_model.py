@@ -19,6 +19,7 @@ from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.roster import Roster
+from swarmp2p.control.terms.roster_facts import Release
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import (
@@ -33,6 +34,7 @@ from swarmp2p.core.types import Digest, Phase
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.peer.chain.chain_watcher import dial_registered_multiaddrs
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.release_files import NEWEST_RELEASE, is_release_name, release_path
 from swarmp2p.peer.files.saved_models import (
     MODEL_KINDS,
     Merge,
@@ -44,11 +46,12 @@ from swarmp2p.peer.files.saved_models import (
 )
 from swarmp2p.peer.hosting.ending import pause_training
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.handover import HandoverPlan, History, plan_handover
+from swarmp2p.peer.hosting.handover import HandoverPlan, History, plan_handover, plan_return
 from swarmp2p.peer.hosting.home_repair import is_first_model_of
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, start_member
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
 from swarmp2p.peer.hosting.migration import migrate_home
+from swarmp2p.peer.hosting.model_orders import find_release, require_release_file
 from swarmp2p.peer.hosting.more_rounds import remaining_rounds
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.outdated_founder import outdated_error, read_missing_merge
@@ -63,14 +66,18 @@ CATCH_UP_TIMEOUT = 60.0
 """Seconds for which a founder tries to reach its old chain, and then a member with the model that it lacks."""
 
 
-def parse_start_from(value: object) -> tuple[str, ModelKind]:
+def parse_start_from(value: object) -> tuple[str, str]:
+    """Return the experiment, and its kind of model or the name of a release."""
     name, colon, kind = value.partition(":") if isinstance(value, str) else ("", "", "")
-    if not EXPERIMENT_NAME_PATTERN.fullmatch(name) or (colon and kind not in MODEL_KINDS):
+    if not EXPERIMENT_NAME_PATTERN.fullmatch(name) or (
+        colon and not (kind in (*MODEL_KINDS, NEWEST_RELEASE) or is_release_name(kind))
+    ):
         raise ConfigError(
             f"Invalid value for `start_from`: {value!r:.60}.",
-            'Pass an experiment, such as "default" for its latest model or "default:best". For a file, use `initial_model`.',
+            'Pass an experiment, such as "default" for its latest model, "default:best", or "default:v1" for the release v1. '
+            "For a file, use `initial_model`.",
         )
-    return name, parse_model_kind(kind or "latest")
+    return name, kind or "latest"
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +86,8 @@ class StartModel:
 
     Attributes:
         experiment: That experiment's name.
-        file: The model's path in the experiment's directory, which moves with a switch.
+        file: The model's path in the experiment's directory, which moves with a switch. That of a release is absolute.
+        rule: The merge rule whose state that file has.
         best_file: The same for the best model, if the founder has it.
         terms: The experiment's manifest, with the rounds of all its parts.
         plan: What the new experiment inherits besides the model.
@@ -90,6 +98,7 @@ class StartModel:
 
     experiment: str
     file: Path
+    rule: str
     best_file: Path | None
     terms: Manifest
     plan: HandoverPlan
@@ -100,7 +109,9 @@ class StartModel:
 
 async def find_start_model(home: Home, setup: MemberSetup, start_from: str) -> StartModel:
     """Return the model that `start_from` names. One of the current experiment is brought up to date first."""
-    name, kind = parse_start_from(start_from)
+    name, which = parse_start_from(start_from)
+    release = None if which in MODEL_KINDS else _find_release(home, which)
+    kind = parse_model_kind(which if release is None else "latest")
     folder = find_experiment_files(home.path, name)
     manifest = setup.manifest if folder == home.path else folder / MANIFEST_FILE
     if not manifest.exists():
@@ -117,7 +128,10 @@ async def find_start_model(home: Home, setup: MemberSetup, start_from: str) -> S
         start = _choose_model(history, roster, kind)
     else:
         history, start = await trio.to_thread.run_sync(_read_stored_history, home.path, folder, terms, roster, kind)
-    path = await trio.to_thread.run_sync(_find_intact_model, folder, terms, start.digest)
+    if release is not None:
+        path: Path | None = release_path(home.path, release.digest)
+    else:
+        path = await trio.to_thread.run_sync(_find_intact_model, folder, terms, start.digest)
     if path is None and folder == home.path and start.digest:
         raise ContentUnavailable(
             f"The founder lacks the {kind} model of the experiment {name!r}, and no member has provided it.",
@@ -128,8 +142,13 @@ async def find_start_model(home: Home, setup: MemberSetup, start_from: str) -> S
             f"`start_from` needs the {kind} model of the experiment {name!r}, but {home.path} has no intact copy.",
             "Run that experiment until the founder has received the model from a member.",
         )
-    plan = plan_handover(terms, roster, history, start).for_experiment(f"{name}:{kind}")
-    best = plan.earlier.best
+    plan = (
+        plan_handover(terms, roster, history, start)
+        if release is None
+        else plan_return(terms, roster, history, release)
+    )
+    plan = plan.for_experiment(f"{name}:{which}")
+    best = plan.earlier.best if release is None else None
     best_path = None if best is None else await trio.to_thread.run_sync(_find_intact_model, folder, terms, best.digest)
     trainers = len({each.key for each in roster.current_admissions} - {home.key.address}) + (
         setup.options.learner is not None
@@ -139,16 +158,31 @@ async def find_start_model(home: Home, setup: MemberSetup, start_from: str) -> S
     earlier = roster.origin_of(terms.contract).earlier_merges
     limit = terms.max_rounds if history is None else history.view.max_rounds
     progress = f" after {plan.initial.number} rounds" if plan.initial.number else ""
+    subject = f"the {kind} model of {name!r}" if release is None else f"the release {release.name}"
+    model_cid = cid_text(start.digest, terms.size) if release is None else cid_text(plan.initial.digest, release.size)
     return StartModel(
         name,
-        path.relative_to(folder),
+        path.relative_to(folder) if release is None else path,
+        terms.rule if release is None else release.rule,
         None if best_path is None else best_path.relative_to(folder),
         replace(terms, max_rounds=min(earlier + terms.max_rounds, UNLIMITED_ROUNDS)),
         plan,
         trainers,
         remaining_rounds(limit, start.merges),
-        f"The experiment starts from the {kind} model of {name!r}{progress}, {cid_text(start.digest, terms.size)}.",
+        f"The experiment starts from {subject}{progress}, {model_cid}.",
     )
+
+
+def _find_release(home: Home, which: str) -> Release:
+    records = FounderRecords(home.path, home.key)
+    if (release := find_release(records.roster.current, which)) is None:
+        names = ", ".join(records.roster.current.releases)
+        raise ConfigError(
+            f"`start_from` names the release {which}, which does not exist.",
+            f'After the colon, pass "latest", "best" or a release{names and ": "}{names:.300}.',
+        )
+    require_release_file(records, release)
+    return release
 
 
 def _choose_model(history: History, roster: Roster, kind: ModelKind) -> Merge:

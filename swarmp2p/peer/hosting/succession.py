@@ -113,15 +113,16 @@ async def invite_founder(
     write_atomically(folder / INVITATION_FILE, invitation.to_json().encode())
 
 
-def waiting_for(terms: Manifest, trainers: int) -> Manifest:
+def waiting_for(terms: Manifest, trainers: int, *, has_grown: bool = False) -> Manifest:
     """Return the terms of a swarm to which this many training members are expected to follow.
 
     The first round has no timeout, so it waits for no more members than before. The masked sums of a table need
     every site. Members that were promised a sum of three gains do not come to share their gains with one other.
+    If the model `has_grown`, each member needs new code, and rounds without the late ones would forget their data.
     """
     if hides_only_sums(terms.rule):
         return replace(terms, initial_members=max(trainers, terms.initial_members))
-    expected = count_awaited_trainers(trainers, terms.max_rounds)
+    expected = trainers if has_grown else count_awaited_trainers(trainers, terms.max_rounds)
     members = max(min(expected, terms.initial_members), terms.min_updates, terms.q)
     if terms.asks_for_sums and members <= 2 < terms.initial_members:
         terms = replace(terms, metric=replace(terms.metric, report="votes"))

@@ -38,6 +38,7 @@ from swarmp2p.peer.metric_choice import preview_evaluation, require_named_result
 from swarmp2p.peer.notices.score_exchange import ScoreExchange
 from swarmp2p.peer.round.best_score import to_millionths
 from swarmp2p.peer.round.line import ModelLine
+from swarmp2p.peer.round.retention import keep_good_model
 from swarmp2p.peer.state.model_files import (
     ScratchFiles,
     load_into_learner,
@@ -481,7 +482,9 @@ class ModelLoader:
         else:
             line = self._line.state
             number = ctx.training_round(view.head_round)
-            line.monitor.add(view.head_round, metric, view.best_round, line.best_score.of(view.best), number=number)
+            best = line.best_score.of(view.best)
+            line.monitor.add(view.head_round, metric, view.best_round, best, number=number, best_model=view.best)
+            await keep_good_model(ctx, line.monitor)
             finding = line.best_score.record(head, metric, view.best)
             if stored is not None and finding.gain is None:  # The earlier run knew more.
                 return stored

@@ -7,16 +7,11 @@ from swarmp2p.control.terms.manifest import METRIC_FIXED_POINT_SCALE, Metric
 from swarmp2p.core.best_model import MAX_GAIN, score_gain
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.files.model_comparison import ModelComparison
+from swarmp2p.peer.status.score_warnings import is_clearly_worse
 
 MAX_METRIC_IN_MILLIONTHS = 2**63 - 1
 """The largest metric value in millionths, because the contract stores it as an int64."""
 MAX_ROUNDS_BETWEEN_CHECKS = 8
-CLEAR_DROP = 0.05
-"""The drop beyond which a positive score is clearly worse than another. Above 1, it is a fraction of the better score."""
-CLEAR_LOSS_INCREASE = 0.2
-"""The relative increase beyond which a loss is clearly worse than another. A negative score counts as a negated loss."""
-NEGLIGIBLE_LOSS = 0.02
-"""The share of the largest loss so far that is too small to matter, because a loss near zero can multiply without harm."""
 
 
 class Finding(NamedTuple):
@@ -127,10 +122,7 @@ class BestScore:
         return None
 
     def _is_clearly_worse(self, score: float, reference: float) -> bool:
-        drop = round(-score_gain(score, reference, maximize=self._metric.maximize), 12)
-        if self._metric.maximize and reference > 0:
-            return drop > CLEAR_DROP * max(1.0, reference)
-        return drop > max(CLEAR_LOSS_INCREASE * abs(reference), NEGLIGIBLE_LOSS * self._largest_magnitude)
+        return is_clearly_worse(score, reference, self._metric, self._largest_magnitude)
 
     def _gain(self, score: float, reference: float) -> float:
         return score_gain(score, reference, maximize=self._metric.maximize, min_delta=self._metric.min_delta)

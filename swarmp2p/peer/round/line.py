@@ -32,6 +32,7 @@ from swarmp2p.ml.merge.mean_rules import FedAvgM
 from swarmp2p.ml.update_guard import UpdateGuard
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.personal_weights import PersonalWeightsFile
+from swarmp2p.peer.files.release_files import NEWEST_RELEASE
 from swarmp2p.peer.files.saved_models import find_served_models
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.round.best_score import BestScore
@@ -211,7 +212,9 @@ class LineState:
         self.residual = CompressionResidualStore(ctx.site.home.path)
         self.carried = CarryOver(ctx)
         self.best_score = BestScore(ctx.manifest.metric)
-        self.monitor = ScoreMonitor(ctx.manifest.metric)
+        self.monitor = ScoreMonitor(ctx.manifest.metric, is_trained=ctx.experiment.earlier.best is not None)
+        self.monitor.peak = ctx.experiment.good_model
+        self.monitor.has_collapsed = ctx.experiment.good_model is not None
         self.guard = UpdateGuard()
 
     def keep_spare_copies(self) -> None:
@@ -241,6 +244,10 @@ class ModelLine:
     def _find_personal_weights(self, which: str) -> Path | None:
         view = self._ctx.view
         model = best_model(view, self._ctx.config.contracts) if which == "best" else view.head
+        for release in self._ctx.experiment.list_releases():
+            if which in (NEWEST_RELEASE, release.name):
+                model = bytes.fromhex(release.digest)
+                break
         return self._ctx.scored_personal_weights.find_or_warn(model, view.head)
 
     async def restore_personal_weights(self) -> None:

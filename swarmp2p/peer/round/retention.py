@@ -1,8 +1,11 @@
 """The retention policy, which decides which files stay on disk and for how long (docs/reference/protocol.md, section 6)."""
 
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+
+import trio
 
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Action, Apply, Keep, Train
@@ -11,7 +14,11 @@ from swarmp2p.core.types import Digest, Phase
 from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.good_model import save_good_model
 from swarmp2p.peer.state.model_files import should_keep_incomplete_model_file
+from swarmp2p.peer.status.score_warnings import ScoreMonitor
+
+_log = logging.getLogger(__name__)
 
 SIGNATURE_RETENTION_ROUNDS = 100
 """The number of rounds before the head for which this member's signatures stay in the journal.
@@ -21,6 +28,36 @@ takes at least two blocks, and no chain reorganizes 200 blocks.
 """
 LARGE_MODEL_BYTES = 16 << 20
 """The size from which the local record advances with each new model, and the model that it had pinned is deleted at once."""
+
+
+async def keep_good_model(ctx: Context, monitor: ScoreMonitor) -> None:
+    """Keep the model to which this member would want to return, in a swarm whose founder can order that."""
+    if not ctx.experiment.follows_orders:
+        return
+    peak = monitor.peak
+    personal = ctx.scored_personal_weights
+    earlier = ctx.files.good_models.pop(ctx.store.me, None)
+    if peak is not None:
+        ctx.files.good_models[ctx.store.me] = peak.digest
+    good = peak if monitor.has_collapsed else None
+    has_changed = good != ctx.experiment.good_model
+    ctx.experiment.good_model = good
+
+    def store() -> None:
+        if has_changed:
+            save_good_model(ctx.site.home.path, ctx.manifest.contract, good)
+        if peak is not None:
+            personal.keep(peak.digest)
+        if earlier is not None and earlier not in {*ctx.site.roster.current.released_models, peak and peak.digest}:
+            personal.forget(earlier)
+
+    if has_changed or ctx.site.learner.capabilities.save_personal_weights is not None:
+        try:
+            await trio.to_thread.run_sync(store)
+        except (SwarmError, OSError) as error:
+            _log.info("Could not record this member's last good model: %s", error)
+    if has_changed:
+        ctx.documents.wake()
 
 
 class ContentGarbageCollector:
@@ -52,15 +89,17 @@ class ContentGarbageCollector:
         head = ctx.view.head if ctx.view.head in ctx.store.held else None
         previously_needed = self._needed
         has_only_grown = previously_needed is not None and action.digests >= previously_needed
-        if has_only_grown and head in (None, ctx.files.last_gc_head) and not self.has_large_unpinned_model():
+        if has_only_grown and head in (None, ctx.files.last_gc_head) and not self.has_overdue_files():
             self._needed = action.digests
             self._wanted |= action.digests  # The set of files to keep only grew, so there is nothing to delete.
             return
         await self._collect(action)
 
-    def has_large_unpinned_model(self) -> bool:
-        """Return whether the last collection kept a large model only for the local record, which has advanced since."""
-        return self._ctx.config.size >= LARGE_MODEL_BYTES and bool(self._kept_for_record - self._ctx.record.heads)
+    def has_overdue_files(self) -> bool:
+        """Return whether a deleted experiment's files wait, or a large model that was kept only for the local record."""
+        ctx = self._ctx
+        is_large = ctx.config.size >= LARGE_MODEL_BYTES
+        return bool(ctx.files.doomed or (is_large and self._kept_for_record - ctx.record.heads))
 
     def actions_awaiting_space(self) -> tuple[type[Action], ...]:
         """Return the types of actions that lead to a new large file, and so wait until superseded files are deleted.
@@ -80,12 +119,14 @@ class ContentGarbageCollector:
         ctx = self._ctx
         head = ctx.view.head if ctx.view.head in ctx.store.held else None
         ancestors = await self._needed_ancestors()
+        doomed = ctx.files.doomed
 
         def collect() -> tuple[set[Digest], set[Digest]]:
             journal, wanted = ctx.site.home.journal, {*action.digests, *ancestors, *self._extra_digests()}
             self._kept_for_record = ctx.record.heads - wanted
             wanted |= self._kept_for_record
             journal.set_retained_files(wanted - self._others_updates())
+            wanted |= self._kept_beyond_swarm()
             wanted |= journal.files_retained_for_other_swarms()
             unwanted = ctx.content.digests() - wanted
             new_arrivals = unwanted - self._unwanted - self._wanted
@@ -95,12 +136,13 @@ class ContentGarbageCollector:
                 for name in ctx.content.assemblies()
                 if should_keep_incomplete_model_file(name, ctx.view, ctx.store)
             }
-            ctx.content.collect(wanted | new_arrivals | retained, needed_assemblies)
+            ctx.content.collect(wanted | ((new_arrivals | retained) - doomed), needed_assemblies)
             journal.forget_before(ctx.view.head_round - SIGNATURE_RETENTION_ROUNDS)
             return wanted, unwanted
 
         async with ctx.files.own_update_lock:
             self._wanted, self._unwanted = await ctx.run_in_thread(collect)
+        ctx.files.doomed -= doomed
         if head is not None:
             ctx.files.last_gc_head = head
         ctx.record_outcome(peer_action_outcomes.record_garbage_collected, ctx.store, action.digests | {ctx.view.head})
@@ -136,7 +178,7 @@ class ContentGarbageCollector:
         if earlier.best is not None and (earlier.needs_vote or not earlier.first_judged_round):
             digests.add(earlier.best.digest)
         if ctx.files.publishes_models:
-            digests |= ctx.public_digests()
+            digests |= {ctx.view.head, ctx.view.best, ctx.config.genesis}
         if ctx.view.phase is not Phase.STOPPED or ctx.view.head not in ctx.store.held:
             # Updates that were announced but not yet submitted.
             digests |= {hint.digest for hint in ctx.plan.announcements.values() if hint.round == ctx.view.round}
@@ -147,6 +189,15 @@ class ContentGarbageCollector:
         if ctx.store.round is not None and ctx.store.round.round > ctx.view.head_round:
             digests |= set(ctx.store.round.roots.values())
         return digests
+
+    def _kept_beyond_swarm(self) -> set[Digest]:
+        """Return the models that the journal must not retain for this swarm, because they may have to go before it does."""
+        ctx = self._ctx
+        return {
+            *ctx.site.roster.current.released_models,
+            *ctx.files.handed_out.values(),
+            *ctx.files.good_models.values(),
+        }
 
     def _others_updates(self) -> set[Digest]:
         """Return the digests of the other members' updates, which their authors keep."""

@@ -114,9 +114,16 @@ class LocalUpdateTrainer:
         me = ctx.view.member(ctx.store.me)
         max_weight = None if me is None else me.max_weight
         is_rounded = learner.capabilities.is_subprocess
+        cap = ctx.site.roster.current.weight_limits.get(
+            ctx.store.me
+        )  # The founder has ordered it, so it is no mistake.
         weight = await learner.call(
-            lambda _: ctx.site.weight.next_weight(max_weight, has_trained=has_trained, is_rounded=is_rounded)
+            lambda _: ctx.site.weight.next_weight(
+                None if cap else max_weight, has_trained=has_trained, is_rounded=is_rounded
+            )
         )
+        if cap:
+            weight = min(weight, cap, max_weight or cap)
         # A finished learner passes the model on, so that the members can agree to stop.
         return weight if has_trained else max(1, weight)
 

@@ -2,13 +2,14 @@
 
 from dataclasses import replace
 
-from swarmp2p.control.terms.roster_facts import Origin
+from swarmp2p.control.terms.roster_facts import Origin, Release
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS, Config
 from swarmp2p.core.handover import EarlierTraining
 from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.training_summary import TrainingSummary
 from swarmp2p.core.types import Address, Digest, Phase
+from swarmp2p.peer.files.good_model import LastGoodModel
 from swarmp2p.peer.files.roster_file import RosterFile
 
 
@@ -38,6 +39,10 @@ class Experiment:
         """The latest higher limit that it has not approved."""
         self.left_behind = ""
         """The cause and the remedy if the founder runs another experiment, which this member has not followed."""
+        self.follows_orders = False
+        """Whether the founder can order a rollback or a release."""
+        self.good_model: LastGoodModel | None = None
+        """The model that this member has kept, while the swarm's best one has collapsed on its data."""
 
     @property
     def origin(self) -> Origin:
@@ -47,6 +52,16 @@ class Experiment:
     def earlier(self) -> EarlierTraining:
         """The state that this contract has inherited. The founder signs it before it invites anybody."""
         return self._earlier
+
+    def list_releases(self) -> list[Release]:
+        """Return the releases for this member, newest first. One that is left behind may lack the code for later ones."""
+        roster = self._roster.current
+        if not roster.releases:
+            return []
+        last_move = max(roster.moves.values(), key=lambda move: move.id, default=None)
+        is_current = last_move is None or last_move.contract == self._contract
+        later = set() if is_current else roster.successors(self._contract, only_ordered=False)
+        return [release for release in roster.releases.values() if release.contract not in later]
 
     def record_tally(self, tally: MergeTally | None) -> None:
         """Store a new count of this contract's merges, and with it what it says of the best model."""

@@ -7,9 +7,17 @@ from itertools import pairwise
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.control.terms.metric_direction import describe_reversed_direction
 from swarmp2p.core.best_model import score_gain
+from swarmp2p.core.types import Digest
+from swarmp2p.peer.files.good_model import LastGoodModel
 
 _log = logging.getLogger(__name__)
 
+CLEAR_DROP = 0.05
+"""The drop beyond which a positive score is clearly worse than another. Above 1, it is a fraction of the better score."""
+CLEAR_LOSS_INCREASE = 0.2
+"""The relative increase beyond which a loss is clearly worse than another. A negative score counts as a negated loss."""
+NEGLIGIBLE_LOSS = 0.02
+"""The share of the largest loss so far that is too small to matter, because a loss near zero can multiply without harm."""
 LARGE_DROP = 0.25
 """The drop from which a positive score is far worse than another. For a score above 1, it is a fraction of that score."""
 LARGE_LOSS_INCREASE = 0.5
@@ -27,22 +35,37 @@ By then, the merged model should be close to it, even if the members' data diffe
 """
 
 
+def is_clearly_worse(score: float, reference: float, metric: Metric, largest_magnitude: float = 0.0) -> bool:
+    """Return whether a difference between two scores matters. `largest_magnitude` is that of the scores so far."""
+    drop = round(-score_gain(score, reference, maximize=metric.maximize), 12)
+    if metric.maximize and reference > 0:
+        return drop > CLEAR_DROP * max(1.0, reference)
+    return drop > max(CLEAR_LOSS_INCREASE * abs(reference), NEGLIGIBLE_LOSS * largest_magnitude)
+
+
 class ScoreMonitor:
     """A record of one member's recent scores, which warns if they collapse.
 
-    It warns at once if the direction of `metric` contradicts its name. `subject` names the member's data in a warning.
+    It warns at once if the direction of `metric` contradicts its name. `subject` names the member's data in a warning,
+    and `is_trained` says that the swarm starts from a best model of an earlier one.
+
+    Attributes:
+        peak: The one among the swarm's best models that has scored best on this member's current data.
+        has_collapsed: Whether the best model has become far worse than `peak`, and is still clearly worse.
     """
 
-    def __init__(self, metric: Metric, subject: str = "this member's validation data") -> None:
+    def __init__(
+        self, metric: Metric, subject: str = "this member's validation data", *, is_trained: bool = False
+    ) -> None:
+        self._is_trained = is_trained
         self._metric = metric
         self._subject = subject
         self._scores = deque[float](maxlen=REMEMBERED_SCORES)
         self._largest_magnitude = 0.0
         self._scores_by_round: dict[int, float | None] = {}
         """The scores of the best and of the latest model, as of the previous round."""
-        self._peak: float | None = None
-        """The best score that any of the swarm's best models has had on this member's current data."""
-        self._has_warned_of_best = False
+        self.peak: LastGoodModel | None = None
+        self.has_collapsed = False
         if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
             _log.warning("%s", warning)
 
@@ -59,7 +82,16 @@ class ScoreMonitor:
         )
         return is_sudden and all(self._is_far_worse(score, earlier) for earlier in self._scores)
 
-    def add(self, round_: int, score: float, best_round: int, best: float | None, *, number: int = 0) -> None:
+    def add(
+        self,
+        round_: int,
+        score: float,
+        best_round: int,
+        best: float | None,
+        *,
+        number: int = 0,
+        best_model: Digest = b"",
+    ) -> None:
         """Record the score of a round's merged model, and warn about it if necessary.
 
         Args:
@@ -69,10 +101,13 @@ class ScoreMonitor:
             best: That model's score on the same data, if it is known. If that has fallen too, the data
                 has changed, and the model has not collapsed.
             number: The round as people read it, if that differs from `round_`.
+            best_model: The digest of the swarm's best model.
         """
         if self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
             self._warn_of_collapse(number or round_, score)
-        self._check_best_model(best_round, best)
+        self._check_best_model(
+            best_model, best_round, best, is_early=round_ <= REMEMBERED_SCORES and not self._is_trained
+        )
         self._scores_by_round = {best_round: best, round_: score}
         self._scores.append(score)
         self._largest_magnitude = max(self._largest_magnitude, abs(score))
@@ -101,15 +136,18 @@ class ScoreMonitor:
             score,
         )
 
-    def _check_best_model(self, best_round: int, best: float | None) -> None:
+    def _check_best_model(self, model: Digest, best_round: int, best: float | None, *, is_early: bool) -> None:
         """Warn if the others have outvoted this member until the best model is far worse here than an earlier one was.
 
         The first models do not count, because one that has not yet learned the other sites' classes can suit a biased site.
         """
-        if self._has_warned_of_best:
-            return
+        peak = self.peak
+        if self.has_collapsed and peak is not None:
+            if best is None or is_clearly_worse(best, peak.score, self._metric):
+                return
+            self.has_collapsed = False
         earlier_score = self._scores_by_round.get(best_round)
-        if self._peak is not None and earlier_score is not None and self._is_far_worse(earlier_score, self._peak):
+        if peak is not None and earlier_score is not None and self._is_far_worse(earlier_score, peak.score):
             _log.warning(
                 "The members have chosen a best model that is far worse on %s than an earlier one: its %s is %.3g, "
                 "against %.3g. Check whether that data has changed, and whether one site's labels or units differ from "
@@ -117,14 +155,15 @@ class ScoreMonitor:
                 self._subject,
                 self._metric.name,
                 earlier_score,
-                self._peak,
+                peak.score,
             )
-            self._has_warned_of_best = True
+            self.has_collapsed = True
+            return
         has_same_data = best == earlier_score
-        if best is None or len(self._scores) < REMEMBERED_SCORES:
-            self._peak = None
-        elif self._peak is None or not has_same_data or self._gain(best, self._peak) > 0:
-            self._peak = best
+        if best is None or is_early:
+            self.peak = None
+        elif peak is None or not has_same_data or self._gain(best, peak.score) >= 0:
+            self.peak = LastGoodModel(model, best_round, best)
 
 
 def describe_outlier(subject: str, metric: Metric) -> str:

@@ -115,7 +115,8 @@ def _members_with_known_path(ctx: Context) -> frozenset[Address]:
 def _current_peer_error_message(ctx: Context, last_error: SwarmError | None, wait: WaitReport | None) -> str | None:
     expiry_message = membership_expiry_message(ctx.view.member(ctx.store.me), ctx.clock())
     return (
-        expiry_message
+        ctx.experiment.left_behind
+        or expiry_message
         or ctx.experiment.describe_approval_limit()
         or _describe_lack_of_mergers(ctx, wait)
         or (str(last_error) if last_error else None)

@@ -16,7 +16,8 @@ from multiformats import CID
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.errors import ConfigError, StoreUnreachable
 from swarmp2p.core.types import Digest
-from swarmp2p.dataplane.content.kubo import OWNERS_FILE, KuboStore
+from swarmp2p.dataplane.content.kubo import KuboStore
+from swarmp2p.dataplane.content.published_files import OWNERS_FILE
 from swarmp2p.peer.connections.ipfs import PUBLISH_RETRY_DELAY, are_models_public, keep_publishing_files_to_ipfs
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import run_all
