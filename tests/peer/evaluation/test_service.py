@@ -266,6 +266,19 @@ async def test_secure_aggregation_shares_only_summed_metrics(tmp_path: Path) -> 
         assert {name: each.share for name, each in after.items()} == {name: each.share for name, each in before.items()}
 
 
+async def test_masked_members_share_results_by_site_but_never_their_last_update(tmp_path: Path) -> None:
+    write_weights({"mean": np.full(3, 0.25, np.float32)}, own := tmp_path / "own.safetensors")
+    terms = {"rule": "weighted_mean;wire=masked", "results_by_site": True}
+    async with open_quick_swarm(FIRST, NAMES[:3], rounds=1, folder=tmp_path, **terms) as swarm:
+        lends = EXACT | {"share_local_model": True}
+        learners = {name: sites()[name] for name in NAMES[:3]}
+        await run(swarm, learners, alice=lends | {"local_model": own}, bob=lends, carol=EXACT)
+        found = tables(swarm, "carol")
+        assert {table.tells for table in found.values()} == {"table"}
+        assert found["bob"].loan is None
+        assert results_in(swarm, found["carol"]).keys() & {*NAMES} == {"alice", "carol"}
+
+
 async def test_masked_metric_sum_needs_more_than_two_members(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with open_quick_swarm(FIRST, NAMES[:3], rounds=1, folder=tmp_path, epsilon=8.0) as swarm:
         learners = {name: sites()[name] for name in NAMES[:3]}
