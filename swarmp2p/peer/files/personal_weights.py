@@ -6,7 +6,7 @@ its personal layers would have seen data that the experiment may hold out.
 Personal layers fit only the shared tensors with which they were trained. `personal/scored/CONTRACT-DIGEST.safetensors`
 therefore has those with which a merged model was scored, for as long as it is or may become the best one.
 `personal/CONTRACT.best.safetensors` is a link to the best model's file, and `personal/scored/kept-DIGEST.safetensors` to
-that of a release or of the last good model.
+that of a release.
 
 No other member has these tensors, so each file has a checksum, and a damaged one is an error.
 """
@@ -172,15 +172,11 @@ class ScoredPersonalWeights:
             self.link_best()
 
     def keep(self, model: Digest) -> None:
-        """Keep the file with which `model` was scored, if there is one, although it is no longer a candidate for the best."""
+        """Keep the file with which a released `model` was scored, if there is one, until its experiment is deleted."""
         path = self._path_of(model, KEPT_PREFIX)
         with self._lock:
             if (source := self.find(model)) is not None and not path.exists():
                 link_or_copy(source, path, flush=True)
-
-    def forget(self, model: Digest) -> None:
-        """Undo `keep`."""
-        self._path_of(model, KEPT_PREFIX).unlink(missing_ok=True)
 
     def link_best(self) -> None:
         """Point `CONTRACT.best.safetensors` to the file of the best model, or remove it if there is none."""

@@ -413,7 +413,8 @@ class ModelLoader:
             # The others may choose the model, even if this member has no metric.
             if validate and not self._ctx.extensions.owns_weights:
                 view = self._ctx.view
-                personal.record(model, state.capabilities, (digest, view.head, view.best))
+                kept = (*self._ctx.files.good_models.values(), *self._ctx.files.handed_out.values())
+                personal.record(model, state.capabilities, (digest, view.head, view.best, *kept))
             return state.metrics.get(reported)
 
         # The reported metric is that of the head itself, regardless of the weights from which training continues.

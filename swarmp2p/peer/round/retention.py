@@ -34,30 +34,19 @@ async def keep_good_model(ctx: Context, monitor: ScoreMonitor) -> None:
     """Keep the model to which this member would want to return, in a swarm whose founder can order that."""
     if not ctx.experiment.follows_orders:
         return
-    peak = monitor.peak
-    personal = ctx.scored_personal_weights
-    earlier = ctx.files.good_models.pop(ctx.store.me, None)
-    if peak is not None:
-        ctx.files.good_models[ctx.store.me] = peak.digest
-    good = peak if monitor.has_collapsed else None
-    has_changed = good != ctx.experiment.good_model
+    if monitor.peak is None:
+        ctx.files.good_models.pop(ctx.store.me, None)
+    else:
+        ctx.files.good_models[ctx.store.me] = monitor.peak.digest
+    good = monitor.peak if monitor.has_collapsed else None
+    if good == ctx.experiment.good_model:
+        return
     ctx.experiment.good_model = good
-
-    def store() -> None:
-        if has_changed:
-            save_good_model(ctx.site.home.path, ctx.manifest.contract, good)
-        if peak is not None:
-            personal.keep(peak.digest)
-        if earlier is not None and earlier not in {*ctx.site.roster.current.released_models, peak and peak.digest}:
-            personal.forget(earlier)
-
-    if has_changed or ctx.site.learner.capabilities.save_personal_weights is not None:
-        try:
-            await trio.to_thread.run_sync(store)
-        except (SwarmError, OSError) as error:
-            _log.info("Could not record this member's last good model: %s", error)
-    if has_changed:
-        ctx.documents.wake()
+    ctx.documents.wake()
+    try:
+        await trio.to_thread.run_sync(save_good_model, ctx.site.home.path, ctx.manifest.contract, good)
+    except (SwarmError, OSError) as error:
+        _log.info("Could not record this member's last good model: %s", error)
 
 
 class ContentGarbageCollector:
