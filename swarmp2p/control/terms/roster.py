@@ -311,9 +311,12 @@ class Roster:
         """The swarms of all deleted experiments."""
         return frozenset(bytes.fromhex(each) for deletion in self.deletions for each in deletion.contracts.split())
 
+    @cached_property
+    def _deletion_receipts(self) -> frozenset[DeletionReceipt]:
+        return frozenset(self.facts(DeletionReceipt))
+
     def unconfirmed_deletions(self, key: Address) -> list[Deletion]:
-        confirmed = {receipt.id for receipt in self.facts(DeletionReceipt) if receipt.key == key}
-        return [deletion for deletion in self.deletions if deletion.id not in confirmed]
+        return [each for each in self.deletions if DeletionReceipt(each.id, key) not in self._deletion_receipts]
 
     # Models
 

@@ -64,7 +64,10 @@ async def follow_with_new_learner(home: Home, terms: Manifest, options: PeerOpti
     elif has_other_network(own, swarm):
         timeout = math.inf if is_on_embedded_chain(terms) else timeouts.adapt(FOUNDER_START_TIMEOUT)
         with suppress(ConfigError):
-            await follower.ask_until_answered(timeout)
+            await follower.ask_until_answered(
+                timeout,
+                "This member's learner does not fit the swarm's model, so it asks the founder for a newer experiment.",
+            )
     else:
         return
     if follower.mismatch is not None:  # The learner fits neither swarm, and only the founder's present one matters.

@@ -170,8 +170,11 @@ class Follower:
             )
         raise Restart(staged)
 
-    async def ask_until_answered(self, timeout: float) -> None:
-        """Call `ask` until the founder answers, for up to `timeout` seconds. One that has to recover is awaited."""
+    async def ask_until_answered(self, timeout: float, warning: str = "") -> None:
+        """Call `ask` until the founder answers, for up to `timeout` seconds. One that has to recover is awaited.
+
+        Any `warning` is logged if the founder cannot be reached.
+        """
         deadline = trio.current_time() + timeout
         while trio.current_time() < deadline:
             try:
@@ -181,6 +184,9 @@ class Follower:
                 deadline = float("inf")
             except PeerUnreachable as error:
                 _log.debug("Could not ask the founder for news: %s", error)
+                if warning:
+                    self._warn(f"{warning} {error}")
+                    warning = ""
             await trio.sleep(DOUBT_CHECK_INTERVAL if deadline == float("inf") else _POLL_INTERVAL)
 
     async def wait_for_move(self, reason: str, *, stays_if_refused: bool) -> None:
@@ -188,7 +194,6 @@ class Follower:
 
         Unless it `stays_if_refused`, the member returns as soon as the founder runs a swarm to which it does not follow.
         """
-        has_warned = False
         while True:
             delay = FIRST_INQUIRY_DELAY
             try:
@@ -199,9 +204,7 @@ class Follower:
                 delay = OTHER_EXPERIMENT_INQUIRY_DELAY
             except (PeerUnreachable, ConfigError) as error:
                 _log.debug("Could not ask the founder for news: %s", error)
-            if not has_warned:
-                has_warned = True
-                _log.warning("%s", reason)
+            self._warn(reason)
             await trio.sleep(delay)
 
     @asynccontextmanager
