@@ -298,7 +298,10 @@ class Dialer:
 
     def can_improve(self, key: Address, secure: SecureSocket) -> bool:
         """Return whether a connection passes through a relay, although a new one might be direct."""
-        punches = self._state(key).punches
+        state = self._state(key)
+        punches = state.punches
+        if secure.raw in self._relayed and state.has_open_port:
+            return True
         if secure.raw not in self._relayed or not (self.puncher.is_enabled and punches.is_due()) or punches.running:
             return False
         return self._relayed[secure.raw] or punches.works  # A guest gets no direct path until it has joined.
@@ -330,12 +333,33 @@ class Dialer:
         self, key: Address, protocol: bytes, hints: Iterable[HostAndPort] = (), proxy_use: ProxyUse | None = None
     ) -> SecureSocket:
         """Open a TLS connection to a key over the first route that works. Raise `NoRouteError` if none does."""
-        route, secure = await self._race_tls(self._routes(key, hints, proxy_use), key, protocol)
+        routes = self._routes(key, hints, proxy_use)
+        route, secure = await self._race_tls(routes, key, protocol)
         self._prefer(key, route, is_relayed=secure.raw in self._relayed)
-        self._state(key).sockets[secure.raw] = trio.current_time()
+        state = self._state(key)
+        state.sockets[secure.raw] = trio.current_time()
         if route.endpoint is not None:
             self._upgrade_session(key)
+        elif protocol == ALPN_CONTENT and secure.raw in self._relayed and trio.current_time() >= state.port_check_at:
+            state.port_check_at = trio.current_time() + timeouts.scale_for_latency(INDIRECT_ROUTE_PREFERENCE_SECONDS)
+            trio.lowlevel.spawn_system_task(self._check_port, key, [each for each in routes if each.endpoint])
         return secure
+
+    async def _check_port(self, key: Address, routes: Sequence[Route]) -> None:
+        """Try a key's own port without a rival, and leave the relay if it answers.
+
+        On a full link, one lost packet lets a relay win the race. It would then carry all models between the two members.
+        """
+        try:
+            with trio.fail_after(timeouts.allow_for_queues(timeouts.DIAL)):
+                route, secure = await self._race_tls(routes, key, ALPN_HTTP)
+        except Exception as error:  # An error in a system task would end the whole program.
+            _log.debug("0x%s does not answer at its own port: %r", key.hex(), error)
+            return
+        secure.close()
+        self._prefer(key, route, is_relayed=False)
+        self._state(key).port_check_at = -math.inf
+        self._upgrade_session(key)
 
     async def connect_to_port(self, key: Address, protocol: bytes, hints: Iterable[HostAndPort] = ()) -> SecureSocket:
         """Act like `connect`, but try only the key's own addresses."""

@@ -56,6 +56,7 @@ class KeyState:
         relay: The relay of the latest call to or from the key.
         has_open_port: Whether the latest outgoing connection led to the key's own port.
         preferred_route: The description of the last route that worked. It is tried first until `preferred_until`.
+        port_check_at: The trio time from which a relayed transfer causes another attempt at the key's own port.
         next_upgrade_at: The trio time from which a relayed session may be closed in favor of a direct one.
         upgrades: How often that has been done since the last direct session.
     """
@@ -67,6 +68,7 @@ class KeyState:
     has_open_port: bool = False
     preferred_route: str = ""
     preferred_until: float = -math.inf
+    port_check_at: float = -math.inf
     next_upgrade_at: float = -math.inf
     upgrades: int = 0
     punches: PunchHistory = field(default_factory=PunchHistory)

@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 import trio
+from multiaddr import Multiaddr
 
 from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.dataplane.content.exchange import tls
 from swarmp2p.dataplane.content.exchange.tls import SecureSocket
 from swarmp2p.dataplane.dialing import dialer, key_state
+from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay import routes
 from swarmp2p.peer.connections.transfers import TlsConnectionManager, open_tls_connection_manager
@@ -95,3 +97,44 @@ async def test_absent_member_costs_one_request_and_calls_through_the_relay_when_
             while not router._dialer.session_for_requests(OTHER.address):
                 await trio.sleep(0.01)
             (await router._dialer.connect(OTHER.address, tls.ALPN_HTTP)).close()
+
+
+@pytest.mark.parametrize("is_port_open", [True, False])
+async def test_transfers_leave_a_relay_that_has_only_won_a_race(monkeypatch, is_port_open) -> None:
+    members = frozenset(key.address for key in (MEMBER, RELAY, OTHER))
+    async with (
+        connected() as (router, relay),
+        open_host(OTHER.secret) as there,
+        open_tls_connection_manager(there, OTHER.secret) as other,
+    ):
+        own = router._dialer
+        for manager in relay, other:
+            manager.host.set_members(members)
+            manager.set_members(members)
+        own.pins.retain(members)
+        there.know(relay.host.multiaddrs())
+        await relay.host.wait_connected([OTHER.address])
+        hints = [host_and_port(Multiaddr(there.multiaddrs()[0]))]
+        has_relay_won, is_checked = trio.Event(), trio.Event()
+        dial, check_port = dialer.dial, own._check_port
+
+        async def lose_first_packet(*endpoint, **options):
+            if endpoint == hints[0]:
+                await has_relay_won.wait()
+                if not is_port_open:
+                    raise ConnectionRefusedError
+            return await dial(*endpoint, **options)
+
+        async def check_and_report(*arguments):
+            await check_port(*arguments)
+            is_checked.set()
+
+        monkeypatch.setattr(dialer, "dial", lose_first_packet)
+        monkeypatch.setattr(own, "_check_port", check_and_report)
+        with await own.connect(OTHER.address, tls.ALPN_CONTENT, hints) as first:
+            assert own.is_relayed(first)
+            has_relay_won.set()
+            await is_checked.wait()
+            assert own.can_improve(OTHER.address, first) == is_port_open
+        with await own.connect(OTHER.address, tls.ALPN_CONTENT, hints) as second:
+            assert own.is_relayed(second) != is_port_open
