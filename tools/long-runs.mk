@@ -8,8 +8,12 @@ bench-round: $(VENV) $(NODE) ## Time transfers, merges and rounds, e.g. ARGS="--
 	$(BIN)/python -m benchmarks.speed.round $(ARGS)
 
 bench-compare: $(VENV) $(if $(findstring --against,$(ARGS)),$(MIGRATION),$(NODE) $(HIVEMIND)) ## Compare round times with hivemind, or with ARGS="--against flower nvflare"
-	$(if $(findstring --learning,$(ARGS)),@tools/system-packages fashion-mnist)
 	$(BIN)/python -m benchmarks.speed.compare $(ARGS)
+
+bench-time-to-accuracy: $(VENV) $(VALIDATOR) $(MIGRATION) $(HIVEMIND) ## Compare the time to a good model with Flower and hivemind, e.g. ARGS="images"; needs root (has bounds)
+	@tools/system-packages fashion-mnist
+	@tools/system-packages fortunes
+	$(BIN)/python -m benchmarks.speed.time_to_accuracy $(ARGS)
 
 bench-hivemind: $(VENV) $(NODE) $(HIVEMIND) ## Compare int4 round times with hivemind at 100 Mbit/s; needs root (has bounds)
 	@tools/system-packages network
@@ -34,7 +38,7 @@ bench-history: $(VENV) ## Compare memory and a late joiner's time after 10,000 a
 
 NETWORK_BASELINES = $(if $(findstring --against,$(ARGS)),$(ARGS),flower hivemind)
 
-bench-networks: $(VENV) $(if $(findstring --validators,$(ARGS)),$(VALIDATOR)) $(if $(findstring flower,$(NETWORK_BASELINES)),$(MIGRATION)) $(if $(findstring hivemind,$(NETWORK_BASELINES)),$(HIVEMIND)) ## Compare round times behind NATs and on unequal links with Flower and hivemind, e.g. ARGS="open nat --against none" (has bounds)
+bench-networks: $(VENV) $(if $(findstring --validators,$(ARGS)),$(VALIDATOR)) $(if $(findstring flower,$(NETWORK_BASELINES)),$(MIGRATION)) $(if $(findstring hivemind,$(NETWORK_BASELINES)),$(HIVEMIND)) ## Compare round times behind NATs and on unequal links with Flower and hivemind, e.g. ARGS="open --validators --delay 20" (has bounds)
 	$(BIN)/python -m benchmarks.speed.networks $(ARGS)
 
 bench-fleets: $(VENV) $(if $(findstring flower,$(ARGS)),$(MIGRATION)) ## Measure fleets of up to 32 hosts, e.g. ARGS="costs" or ARGS="speed --hosts 12 --against flower" (has bounds)

@@ -9,9 +9,6 @@ hivemind starts as soon as all peers have joined, uses one PyTorch thread, and c
 all-reduce that returns a wrong mean is left out. Between turns, a virtual machine's host may reclaim unused memory,
 which makes a round of 100 MiB up to 50% longer than in `swarmp2p bench round`.
 
-With --learning, ten members train the CNN of examples/fashion on 6,000 images in a Dirichlet split with alpha 0.1. They
-merge after every 5 batches of 30 images, until the model reaches an accuracy of 0.83 on 5,000 test images.
-
 With --against, the benchmark instead compares whole deployments of swarmp2p, Flower and NVIDIA FLARE on limited links.
 It measures their round time, their memory, and their recovery when the coordinating host is killed.
 
@@ -190,21 +187,6 @@ def _settings(args: argparse.Namespace) -> list[Setting]:
     ]
 
 
-def _compare_learning(args: argparse.Namespace) -> None:
-    from benchmarks.speed.compare import learning  # PyTorch takes seconds to import.
-
-    if unknown := set(args.learning) - learning.CONFIGURATIONS.keys():
-        sys.exit(f"error: unknown configuration {min(unknown)!r}. Choose from: {', '.join(learning.CONFIGURATIONS)}.")
-    results = {}
-    with links_for(args, learning.MEMBERS) as links:
-        for name in args.learning or learning.DEFAULT_CONFIGURATIONS:
-            results[name] = learning.measure(name, links, args.seed, args.timeout)
-            if not args.json:
-                print(learning.format_result(name, results[name], args.timeout), flush=True)
-    if args.json:
-        print(json.dumps({**vars(args), "ways": {name: asdict(result) for name, result in results.items()}}))
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(
         prog="swarmp2p bench compare", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -230,17 +212,10 @@ def main() -> None:
     parser.add_argument("--early", action="store_true", help="exclude hivemind's matchmaking from the timing")
     add_options(parser)
     parser.add_argument(
-        "--learning", nargs="*", metavar="NAME", help="measure ten members' time to accuracy on Fashion-MNIST"
-        " instead, in these configurations: advised, plain, hivemind (the three defaults), checked, overlap",
-    )  # fmt: skip
-    parser.add_argument(
-        "--seed", type=int, default=0, help="with --learning: the seed of the partition and the initial model"
-    )
-    parser.add_argument(
         "--timeout",
         type=float,
         default=600,
-        help="time limit in seconds for each configuration of --learning, or each step of --against",
+        help="with --against: the time limit in seconds for each step",
     )
     parser.add_argument(
         "--against", nargs="+", choices=report.BASELINES,
@@ -264,9 +239,6 @@ def main() -> None:
     args.turns = TURNS if args.turns is None else args.turns
     if not PYTHON.exists():
         sys.exit("error: hivemind is not installed. Install it with: tools/hivemind python3")
-    if args.learning is not None:
-        _compare_learning(args)
-        return
     results = []
     with links_for(args, args.peers) as links:
         for setting in _settings(args):

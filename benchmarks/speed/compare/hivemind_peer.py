@@ -7,6 +7,7 @@ succeeds or fails, and "checked" with the largest difference from the mean, whic
 """
 
 import json
+import multiprocessing
 import sys
 import time
 from typing import Any
@@ -90,6 +91,7 @@ def serve(averager: DecentralizedAverager, options: dict[str, Any]) -> None:
 
 def start_dht(options: dict[str, Any]) -> Any:
     """Start a DHT node, and report its addresses to the parent."""
+    multiprocessing.set_start_method("fork", force=True)  # hivemind relies on it, and Python 3.14 has another default.
     dht = hivemind.DHT(
         initial_peers=options["initial"], host_maddrs=[f"/ip4/{options['address']}/tcp/0"], start=True, auto_nat=False,
         nat_port_map=False, use_relay=False, client_mode=options.get("client_mode", False),

@@ -37,6 +37,7 @@ root-certificates = "{certificate}"
 class Flower(Deployment):
     name = "Flower"
     codecs = ("float32", "float16")
+    sources = (APPS / "flower_app.py", APPS / "workload.py")
     settings = (
         "SuperLink and SuperNodes with TLS, FedAvg without evaluation rounds, and a ClientApp that imports only NumPy. The"
         " ServerApp polls for replies every 0.2 s instead of 3 s, and FLWR_SUPEREXEC_TASK_POLL_INTERVAL is 0.1 s instead of"
@@ -63,8 +64,8 @@ class Flower(Deployment):
         )  # fmt: skip
         app.mkdir()
         home.mkdir()
-        for name in ("flower_app.py", "workload.py"):
-            shutil.copy(APPS / name, app)
+        for source in self.sources:
+            shutil.copy(source, app)
         checkpoint = self.directory / "checkpoint.npz" if self.durable else ""
         (app / "pyproject.toml").write_text(PROJECT.format(dtype=self.codec, checkpoint=checkpoint))
         (home / "config.toml").write_text(

@@ -102,8 +102,8 @@ def _codecs(system: type[Deployment], args: argparse.Namespace) -> Sequence[str]
 
 
 def _read_scenario(args: argparse.Namespace) -> Scenario:
-    if args.learning is not None or args.early or args.speculative:
-        sys.exit("error: --learning, --early and --speculative belong to the comparison with hivemind. Omit --against.")
+    if args.early or args.speculative:
+        sys.exit("error: --early and --speculative belong to the comparison with hivemind. Omit --against.")
     if args.wire == "sparse":
         sys.exit("error: sparse updates do not give the mean that this benchmark verifies. Choose another --wire.")
     args.rate = DEFAULT_MBIT if args.rate is None else args.rate
