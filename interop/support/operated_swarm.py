@@ -75,6 +75,8 @@ class OperatedSwarm(Consortium):
     def __init__(self, stack, folder, names, rounds=1000):
         def prepare(site):
             edit(site.folder / "draft.toml", "timing.interval = 10", "timing.interval = 120\ntiming.grace = 10")
+            # Sites are stopped at any moment, and under masks a round could then wait for a suspended one.
+            edit(site.folder / "draft.toml", "timing.interval", 'merge.codec = "plain"\ntiming.interval')
             edit(site.folder / "program/train.py", "import numpy", f"{_GATE}import numpy")
             edit(
                 site.folder / "program/train.py",

@@ -187,7 +187,8 @@ def test_the_swarm_continues_while_a_preempted_member_is_queued(stack, cluster, 
     def shorten_grace_period(site):
         if site is founder:
             edit(site.folder / "draft.toml", "timing.interval = 10", "timing.interval = 10\ntiming.grace = 15")
-            edit(site.folder / "draft.toml", "timing.grace", 'merge.codec = "plain"\ntiming.grace')  # Two must go on.
+            # With masks, two sites could not go on.
+            edit(site.folder / "draft.toml", "timing.interval", 'merge.codec = "plain"\ntiming.interval')
 
     others = [consortium.found(rounds=10_000, prepare=shorten_grace_period), third.start("run")]
     run = partner.start("run", "--launcher", "srun --job-name=preempted --partition=spare")
