@@ -40,6 +40,7 @@ def test_no_released_key_is_taken_for_a_keyword(drafts):
     for path in drafts:
         written = tomllib.loads(path.read_text())
         written.pop(VERSION_MARKER_KEY, None)
+        written.setdefault("merge", {}).setdefault("rule", "weighted_mean")
         assert Draft.read(path).document() == {name: value for name, value in written.items() if value != {}}, path
 
 
