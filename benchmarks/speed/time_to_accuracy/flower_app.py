@@ -47,6 +47,8 @@ def coordinate(grid: Grid, context: Context) -> None:
             time.sleep(POLL_INTERVAL)
             replies += grid.pull_messages(pending)
             pending -= {reply.metadata.reply_to_message_id for reply in replies}
+        for reply in replies:  # Flower would add up float16 in that type.
+            reply.content["arrays"] = to_record(reply.content["arrays"]["vector"].numpy(), "float32")
         vector = strategy.aggregate_train(number, replies)[0]["vector"].numpy()
 
 
