@@ -11,6 +11,7 @@ from typing import Any
 
 from swarmp2p.common.file_names import STUDIES_ONLY_HINT
 from swarmp2p.common.files import parse_toml, read_toml
+from swarmp2p.common.rule_spelling import DEFAULT_DRAFT_RULE
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.common.toml_output import toml_value
 from swarmp2p.common.urls import url_contains_secret
@@ -126,6 +127,7 @@ def template_text(founder: bytes, others: Sequence[str] = ()) -> str:
         chain.rpc = ["http://127.0.0.1:8545"]
         model.file = "genesis.safetensors"
         members = {{ founders = [{founders}], initial = 3 }}
+        merge.rule = "{DEFAULT_DRAFT_RULE}"
         rounds.sync_interval = 20
         timing.interval = 60
     """

@@ -58,13 +58,9 @@ def rule_with_codec(rule: str, codec: str, label: str = "`rule`") -> str:
 
 def leaves_codec_open(rule: str) -> bool:
     """Return whether the initial model chooses the codec of a draft's `rule`."""
-    if "/" in _split(rule)[0]:
-        return False
-    if codec_of_rule(rule) == MaskedRangeCodec.name:
-        return _stated_parameters(rule).isdisjoint({"mask_bits", *MASKED_RANGE_PARAMETERS}) and "wire=masked" in _split(
-            rule
-        )
-    return _stated_parameters(rule).isdisjoint({"wire", "down"})
+    name, *parameters = _split(rule)
+    deciding = {"mask_bits", *MASKED_RANGE_PARAMETERS} if "wire=masked" in parameters else {"wire", "down"}
+    return "/" not in name and _stated_parameters(rule).isdisjoint(deciding)
 
 
 def rule_for_model(rule: str, model: ModelFileSchema) -> Rule:

@@ -15,6 +15,7 @@ from pydantic import AliasChoices, Field, ValidationError
 
 from swarmp2p.common.file_names import DRAFT_MANIFEST_FILE
 from swarmp2p.common.files import read_toml
+from swarmp2p.common.rule_spelling import DEFAULT_DRAFT_RULE
 from swarmp2p.common.toml_output import format_toml, toml_value
 from swarmp2p.control.terms.draft import warn_of_unused
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, WORK_WAIT_LIMIT, Manifest
@@ -371,6 +372,8 @@ def short_draft_text(terms: Manifest, name: str) -> str:
     if hides_only_sums(terms.rule):  # Both follow from the number of sites.
         document["merge"].pop("rule")
         document["rounds"].pop("min_updates", None)
+    elif terms.rule == DEFAULT_DRAFT_RULE:  # Stating it would rule out the masks of a table's sums.
+        document["merge"].pop("rule")
     expected = parse_manifest(format_toml(document))
     for table in (value for value in document.values() if isinstance(value, dict)):
         for key in [key for key in reversed(table) if key not in _ESSENTIAL_DRAFT_KEYS]:

@@ -18,6 +18,7 @@ from swarmp2p.control.terms.manifest_file import parse_manifest, render, templat
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import NO_ADDRESS
+from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.programs.project_dir import ProjectDir
@@ -62,7 +63,7 @@ def create_consortium(folder: Path, options: SwarmFoundingCommandOptions) -> Doc
 def _write_manifest(folder: ProjectDir, home: Home) -> None:
     """Write a manifest without a contract. A random digest stands for its model, and makes the consortium's ID unique."""
     name, nonce = load_project_swarm_settings(folder).name, secrets.token_bytes(32)
-    draft = parse_manifest(template_text(home.key.address))
+    draft = replace(parse_manifest(template_text(home.key.address)), rule=DEFAULT_RULE_ID)
     terms = replace(draft, name=name, purpose="Each study states its own.", rpc=()).with_genesis(nonce, 1000, nonce)
     signed = manifest_with_founder_signatures(terms, [agree(terms, home.key)]).with_contract(1, NO_ADDRESS)
     header = "# This file identifies the consortium. Do not edit it. Each study has its own settings.\n"

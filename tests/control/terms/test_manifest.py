@@ -542,6 +542,7 @@ def test_template_is_a_valid_draft() -> None:
     text = template_text(b"\x01" * 20)
     draft = parse_manifest(text)
     assert draft.founders == (b"\x01" * 20,)
+    assert draft.rule == "weighted_mean", "With a version, the model could not choose the codec."
     assert "[local]" in text
     assert all(line.startswith(("#", "[")) or " = " in line or not line for line in text.splitlines())
 

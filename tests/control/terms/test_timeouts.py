@@ -94,7 +94,7 @@ def test_a_hosted_chain_is_no_outside_chain():
 
 
 def test_adding_secure_aggregation_later_does_not_make_the_contract_wait_a_day():
-    template = parse_manifest(template_text(bytes(20)).replace('"weighted_mean/1"', f'"{MASKED}"'))
+    template = parse_manifest(template_text(bytes(20)).replace('"weighted_mean"', f'"{MASKED}"'))
     for draft, seconds in ((template, 50), (replace(draft_of(), rule=MASKED), 8)):
         terms = with_model(draft, 1000)
         assert (terms.contract_grace, terms.wait_limit) == (seconds, DAY)
