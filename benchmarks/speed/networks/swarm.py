@@ -130,7 +130,7 @@ def build_timeline(steps_by_member: Iterable[Iterable[tuple[str, float]]], since
     """Return the median seconds from the start of a training after `since` to the first time of each later step."""
     delays = defaultdict(list)
     for steps in steps_by_member:
-        started_at, seen = -math.inf, set()
+        started_at, seen = -math.inf, set[str]()
         for name, at in steps:
             if name == "train":
                 started_at, seen = at, set()
