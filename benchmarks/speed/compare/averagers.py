@@ -69,7 +69,9 @@ class Hivemind(Processes):
         }
 
     def start_all(self, options_by_peer: Sequence[Mapping[str, Any]] = ()) -> None:
-        """Start the peers, with the first as the bootstrap peer of the others.
+        """Start the peers one at a time, with the first as the bootstrap peer of the others.
+
+        Peers that join at the same time may not find each other, and an all-reduce then never ends.
 
         Args:
             options_by_peer: Each peer's `bandwidth` in Mbit/s and `client_mode`, if the peers are not all alike.
@@ -82,9 +84,8 @@ class Hivemind(Processes):
             if options_by_peer:
                 options.update(options_by_peer[seed - 1])
             self.start(name, [*within, str(PYTHON), "-W", "ignore", str(PROGRAM), json.dumps(options)])
-            if not initial:
-                self.wait("start of hivemind", partial(self.has_messages, name))
-                initial = self.messages()[name][0]["address"]
+            self.wait("start of hivemind", partial(self.has_messages, name))
+            initial = initial or self.messages()[name][0]["address"]
 
     def round(self, number: int) -> AllReduceTiming:
         """Start an all-reduce, and wait until every peer has the mean and has verified it."""

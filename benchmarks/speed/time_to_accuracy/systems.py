@@ -84,9 +84,11 @@ def start_hivemind(sites: Sites, settings: Settings, stack: ExitStack) -> None:
     stack.callback(shut_down)
     matchmaking = averagers.MATCHMAKING_SECONDS + averagers.MATCHMAKING_ROUND_TRIPS * 2 * DELAY
     options = {**asdict(settings), "matchmaking": matchmaking}
-    sites.add(0, averagers.PYTHON, "hivemind_member", initial=[], **options)
-    for index in range(1, SITES):
-        sites.add(index, averagers.PYTHON, "hivemind_member", initial=sites.read_first_message(0)["address"], **options)
+    initial: list[str] = []
+    for index in range(SITES):  # Peers that join at the same time may not find each other.
+        sites.add(index, averagers.PYTHON, "hivemind_member", initial=initial, **options)
+        addresses = sites.read_first_message(index)["address"]
+        initial = initial or addresses
 
 
 SYSTEMS: dict[str, Callable[[Sites, Settings, ExitStack], None]] = {
