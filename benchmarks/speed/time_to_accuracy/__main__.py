@@ -16,8 +16,8 @@ hivemind         `hivemind.Optimizer` with local updates as in its quick start, 
 hivemind-tuned   Its averager in float16, with Nesterov momentum on the mean change and matchmaking during the training.
 
 Flower polls faster than by default, and a lasting process trains for its clients, so that none has to load PyTorch. The
-tuned settings were the fastest in a simulation with the seed 1, of 20, 60 and 180 batches and a momentum of 0, 0.5 and 0.8.
-The benchmark fails if swarmp2p takes more than half as long as the fastest other system.
+tuned settings came closest to the target, or reached it first, in a simulation with the seed 1, of 20, 60 and 180 batches
+and a momentum of 0, 0.5 and 0.8. The benchmark fails if swarmp2p takes more than half as long as the fastest other system.
 """
 
 import argparse
