@@ -2,6 +2,8 @@
 
 from collections.abc import Awaitable, Callable
 
+import trio
+
 from swarmp2p import timeouts
 from swarmp2p.control.chain.interface import Receipt
 from swarmp2p.core.actions import SendAdvance, SendFinalize, SendReady, SendReport, SendStop, SendUpdate
@@ -65,6 +67,10 @@ class TransactionSender:
                 lambda: (ctx.view.round, ctx.view.phase) != (action.round, Phase.COLLECTING)
             ):
                 return  # The round's log says why it lacks this update.
+            raise
+        except trio.Cancelled:  # On validators, the view usually shows the submission before the receipt is requested.
+            if (me := ctx.view.member(ctx.store.me)) is not None and me.last_round == action.round:
+                ctx.emit("submitted", action.round, gas=0)
             raise
         ctx.emit("submitted", action.round, gas=receipt.gas_used)
         if receipt.sealed:
