@@ -24,7 +24,9 @@ POLL_INTERVAL = 0.01
 def load_vector(model: torch.nn.Module, vector: torch.Tensor) -> None:
     with torch.no_grad():
         parameters = [*model.parameters()]
-        for parameter, values in zip(parameters, vector.split([each.numel() for each in parameters]), strict=True):
+        for parameter, values in zip(
+            parameters, torch.split(vector, [each.numel() for each in parameters]), strict=True
+        ):
             parameter.copy_(values.view_as(parameter))
 
 

@@ -100,7 +100,8 @@ class CollectedPeerEvents:
         elif kind == "phase":
             self._add_phase_event(event)
         elif kind == "submitted":
-            self.gas.append(event["gas"])
+            if event["gas"]:  # The peer has had the receipt.
+                self.gas.append(event["gas"])
             if self.killed and self.killed["peer"] == peer.id and self.killed["rejoined_round"] is None:
                 self.killed["rejoined_round"] = number
         elif kind == "tested":
