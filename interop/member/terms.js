@@ -56,6 +56,7 @@ export function encodeManifest (terms) {
     min_delta_micro: Math.round(metric.min_delta * 1e6),
     report: metric.report,
     named_only: metric.named_only,
+    results_by_site: terms.privacy?.results_by_site,
     best_model: metric.best_model,
     rule: merge.rule,
     apply: merge.apply,

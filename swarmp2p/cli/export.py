@@ -74,7 +74,7 @@ def export_command(
     as_json: bool,
     release: str | None = None,
 ) -> None:
-    """Write the swarm's best or latest model, or a release, to a safetensors file.
+    """Write a merged model or a release to a safetensors file.
 
     The command reads only your home directory, so it needs no network and no running peer. It is also safe while your
     peer is running. The file has no state of the aggregation rule, and has tied tensors under all their names. It lacks

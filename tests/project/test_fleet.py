@@ -193,7 +193,7 @@ def test_seats_count_only_while_the_fleet_has_validators(tmp_path, has_validator
         records = FounderRecords(home.path, home.key)
     press = Key.generate().address
     records.sign(Admission("press", press, "press", True, 100, 90, True, 10, 100))
-    terms = SimpleNamespace(founders=[home.key.address])
+    terms = SimpleNamespace(founders=[home.key.address], contract=bytes(20))
     members = list_members(
         records.roster.current, terms, replace(collecting(), members=()), 0, {}, has_validators=has_validators
     )

@@ -65,7 +65,7 @@ async def test_the_manifest_is_that_of_create(arguments):
     async with open_memory_swarm(START, "ab", **arguments) as swarm:
         manifest = swarm.manifest
     expected = SwarmDraft({"members": 2, **arguments}).build(manifest.founders[0])
-    expected = replace(expected, best_model_rule="combined").with_genesis(
+    expected = replace(expected, rule="weighted_mean/1", best_model_rule="combined").with_genesis(
         manifest.genesis, manifest.size, manifest.schema
     )
     assert manifest == replace(expected.with_contract(manifest.chain_id, manifest.contract), rpc=("memory:",))

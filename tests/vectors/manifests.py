@@ -108,6 +108,7 @@ def agreed_settings(file: dict[str, Any]) -> dict[str, Any]:
         "program": file.get("program", {}).get("files"),
         "report": None if report == "metric" else report,
         "named_only": metric.get("named_only"),
+        "results_by_site": file.get("privacy", {}).get("results_by_site"),
         "epsilon": None if epsilon is None else repr(float(epsilon)),
     }
     return {
@@ -213,6 +214,7 @@ def vectors() -> dict[str, Any]:
             _case("a privacy budget with metrics", privacy={"epsilon": 0.5}, metric={"report": "metric"}),
             _case("a metric that members must return by name", metric={"named_only": True}),
             _case("attachments", attachments=["units=mmol/L", "unit-label=µg"]),
+            _case("test results by site", privacy={"results_by_site": True}),
             _case("rewards", rewards=rewards),
             _case("version 5", timing={"grace": 8, "wait_limit": 86400}, metric={"best_model": "combined"}),
             _case("version 5 with a deadline", timing={"wait_limit": 0}, metric={"best_model": "combined"}),

@@ -12,6 +12,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from swarmp2p.common.identity import keccak256
 from swarmp2p.common.journal import CrashRecoveryJournal
+from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core.actions import Keep
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import PeerSettings
@@ -68,7 +69,11 @@ class Peer:
             run_in_thread=trio.to_thread.run_sync,
             manifest=SimpleNamespace(apply="replace/1"),
             is_mask_setup_round=False,
-            site=SimpleNamespace(home=SimpleNamespace(journal=CrashRecoveryJournal(Path(":memory:"))), trains=False),
+            site=SimpleNamespace(
+                home=SimpleNamespace(journal=CrashRecoveryJournal(Path(":memory:"))),
+                roster=SimpleNamespace(current=Roster()),
+                trains=False,
+            ),
             record_outcome=lambda outcome, *facts: outcome(*facts),
             record=RecordProgress(),
             is_sparse_swarm=False,
