@@ -42,7 +42,7 @@ def rule_with_codec(rule: str, codec: str, label: str = "`rule`") -> str:
         raise ConfigError(
             f"`codec` is {codec}, but {label} enables secure aggregation, whose masked updates have their own encoding.",
             "Omit `codec`, and add mask_bits=16 to the rule for small updates or mask_bits=64 for exact ones. Or remove "
-            "wire=masked from the rule.",
+            "codec=masked from the rule.",
         )
     if named not in (None, codec):
         raise ConfigError(

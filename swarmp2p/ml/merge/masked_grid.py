@@ -1,4 +1,4 @@
-"""Masked updates of any scale and with any weights, the codec `masked.2` (docs/reference/protocol.md, section 11).
+"""Masked updates without a range or a cap on weights, the codec `masked.2` (docs/reference/protocol.md, section 11).
 
 Masks cancel only among integers, so a group must agree on a *step* before anyone has seen another's update. Each member
 therefore declares a power of two that bounds the changes of its large tensors. The step is the finest with which the

@@ -155,7 +155,7 @@ def require_current_rule(text: str) -> None:
     if isinstance(rule.wire, MaskedRangeCodec) and rule.wire.weight_cap > 1:
         raise ConfigError(
             f"The merge rule {rule.id} clips updates to a `range` and caps weights at a `top`. Only existing swarms do that.",
-            f'Masks now suit any scale and any weights. Use rule = "{current}".',
+            f'Masks now need neither. Use rule = "{current}".',
         )
     raise ConfigError(
         f"The merge rule {rule.id} has a superseded version, or its codec has. Only existing swarms keep those.",

@@ -278,7 +278,7 @@ class Rule(ABC):
             raise ConfigError(
                 f"Secure aggregation would lose too much precision with the clipping range {clip_range:g} and "
                 f"the maximum member weight {weight_cap}.",
-                "Remove `range` and `top` from the merge rule. Without them, masks suit any scale and any weights.",
+                "Remove `range` and `top` from the merge rule. Without them, nothing is clipped or capped.",
             )
         return MaskedRangeCodec(clip_range, weight_cap, group, caps_weights=not hides_only_sums)
 
