@@ -423,8 +423,8 @@ def describe_excessive_weight(weight: int, max_weight: int) -> tuple[str, str]:
     """Return the problem and the hint of the error for a weight that the member's invitation does not allow."""
     return (
         f"The aggregation weight {weight} exceeds the maximum of {max_weight} in this member's invitation.",
-        "Pass a smaller `weight`, or ask for an invitation with a larger --max-weight. The founder of an app or a fleet "
-        "calls limit_weight() or runs `swarmp2p fleet --weight-limit`.",
+        "Pass a smaller `weight`, or ask for an invitation with a larger --max-weight, for which the founder of an app "
+        "or a fleet calls limit_weight() or runs `swarmp2p fleet --weight-limit`.",
     )
 
 

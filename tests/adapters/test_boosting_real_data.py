@@ -97,7 +97,7 @@ def test_scales_are_the_pooled_ones_in_any_unit(rule, rows):
     assert (np.abs(sites[0].scaling_["mean"] - np.nanmean(x, axis=0))[varies] < 0.05 * deviations).all()
 
 
-def test_secure_aggregation_refuses_to_clip_another_scaler():
+def test_secure_aggregation_clips_no_scaler():
     class Scaled:
         weight = 100
 
@@ -114,8 +114,11 @@ def test_secure_aggregation_refuses_to_clip_another_scaler():
     assert sites[0].scaler.scale_ == pytest.approx(
         np.hypot(x.std(axis=0), np.std([0, 5, -3]) * np.array([6, 600])), 1e-3
     )
+    sites = [Scaled(x * [1, np.nan]), Scaled(x), Scaled(x)]
+    train(sites, rule=MASKED, rounds=1)
+    assert sites[0].scaler.mean_[1] == pytest.approx(x[:, 1].mean(), 1e-3)
     with pytest.raises(ConfigError, match="column 1"):
-        train([Scaled(x * [1, np.nan]), Scaled(x), Scaled(x)], rule=MASKED, rounds=1)
+        train([Scaled(x * [1, np.nan]), Scaled(x), Scaled(x)], rule=f"{MASKED};top=1", rounds=1)
 
 
 def test_a_gap_is_a_predictor_of_the_linear_model():

@@ -31,7 +31,7 @@ REMOVED_CHECKS = {
         (terms.planned_terms, "terms.settings != PeerSettings()", "False"),
         (terms.planned_terms, " or terms.chain_id", ""),
         (terms.planned_terms, "terms.agreement", "False"),
-        (terms.planned_terms, "rule_from_draft(terms.rule).id", "terms.rule"),
+        (terms.planned_terms, "spell_planned_rule(terms.rule)", "terms.rule"),
         (terms._check_plan, "is_reserved_study_name(study.name)", "False"),
         (terms._check_plan, ">= MAX_MODEL_SIZE", "< 0"),
         (terms._check_plan, "expand_parameters", ""),

@@ -69,7 +69,6 @@ class SecureAggregationMasker:
         The caller still closes its own handle.
         """
         ctx = self._ctx
-        await trio.lowlevel.checkpoint()
         partners = read_masking_partners(ctx.site.home.path, ctx.manifest.contract, ctx.site.roster.current)
         peer_action_outcomes.record_masking_partners(ctx.store, partners)
         schema = await ctx.models.weights_schema()
@@ -80,6 +79,7 @@ class SecureAggregationMasker:
             return declaration, draw_declaring_key(declaration.exponent)
 
         declaration, key = await ctx.run_in_thread(declare)
+        await trio.lowlevel.checkpoint()  # A peer that is closing would not discard a new draft.
         file = os.fdopen(os.dup(weights.fileno()), "rb")
         exclude_descriptor_from_forks(file.fileno())
         public_key = key.public_key().public_bytes_raw()
