@@ -36,6 +36,7 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.mask_groups import masking_group_public_keys
 from swarmp2p.core.types import Address, Digest, Phase, bitmap_of
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
+from swarmp2p.ml.merge.masked_grid import MaskedGridCodec
 from swarmp2p.peer.round.masking import SecureAggregationMasker
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS
@@ -49,7 +50,7 @@ WITHHOLDS, AGAIN = "erin", "erin, with another key"
 COLLUDERS = ("dave", WITHHOLDS, AGAIN)
 SIZE = 4096
 """Elements of the model."""
-RULE = "weighted_mean;wire=masked"
+RULE = "weighted_mean;codec=masked;mask_bits=16"
 SETTINGS = {"f": 2, "min_updates": 4, "grace": 10, "collect_timeout": 12, "settings": LOCAL_SETTINGS}
 MADE_UP = (200, 201)
 
@@ -67,7 +68,9 @@ class Masked:
     weights: bytes
     """The unmasked weights."""
     steps: np.ndarray
-    """The quantized update before masking, as int32."""
+    """The quantized update before masking, as int16."""
+    declared: bytes
+    """The weights that the member was shown for its group, on which the masks depend."""
 
 
 @dataclass
@@ -219,14 +222,27 @@ def contents(folder: Path) -> bytes:
     return b"\0".join(found)
 
 
-def recording_mask(held: Held, folder: Path, node: LyingNode) -> Any:
+def recording_write(unmasked):
+    """Wrap `MaskedGridCodec.write` to record, for each file, its integers without masks and the group's weights."""
+    right = MaskedGridCodec.write
+
+    def write(codec, trained, head, out, own, group, masks):
+        right(codec, trained, head, out, own, group)
+        (steps,) = (values for values in load(out.read_bytes()).values() if values.size == SIZE)
+        right(codec, trained, head, out, own, group, masks)
+        unmasked[out.read_bytes()] = steps.view(np.int16), b"".join(each.weight.to_bytes(4) for each in group)
+
+    return write
+
+
+def recording_mask(held: Held, folder: Path, node: LyingNode, unmasked) -> Any:
     """Wrap `SecureAggregationMasker.mask` to record its inputs and outputs."""
     right = SecureAggregationMasker.mask
 
     async def mask(self: SecureAggregationMasker, action: MaskDraft) -> None:
         kept, ctx = self._held_draft, self._ctx
         assert kept is not None
-        weights, head = kept.weights.read(), ctx.content.path(ctx.view.head).read_bytes()
+        weights = kept.weights.read()
         is_victim, roster = (
             ctx.store.me == held.keys[VICTIM].address,
             masking_group_public_keys(ctx.view, ctx.config, ctx.store.me),
@@ -240,10 +256,8 @@ def recording_mask(held: Held, folder: Path, node: LyingNode) -> Any:
             node.tell_the_truth()
             raise
         assert ctx.store.update is not None
-        moved = load(weights)["way"].astype(np.float64) - load(head)["way"]
-        steps = np.rint(moved * (1 / len(roster) * 2**30)).astype(np.int32)
         file = ctx.content.path(ctx.store.update.digest).read_bytes()
-        held.masked.append(Masked(action.round, ctx.store.me, file, roster, kept.key, weights, steps))
+        held.masked.append(Masked(action.round, ctx.store.me, file, roster, kept.key, weights, *unmasked[file]))
         if is_victim:
             node.tell_the_truth()
             held.homes.append(folder / f"stolen{action.round}")
@@ -320,6 +334,8 @@ def live_through_it(folder: Path) -> Held:
     with pytest.MonkeyPatch.context() as patched:
         use_virtual_time(clock, patched)
         node.deceive(patched)
-        patched.setattr(SecureAggregationMasker, "mask", recording_mask(held, folder, node))
+        unmasked = {}
+        patched.setattr(MaskedGridCodec, "write", recording_write(unmasked))
+        patched.setattr(SecureAggregationMasker, "mask", recording_mask(held, folder, node, unmasked))
         run_on_exact_time(found_and_run, clock)
     return held

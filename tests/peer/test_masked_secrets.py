@@ -4,6 +4,7 @@ The adversary has every transmitted update, the chain node's data, control over 
 colluders' keys, and copies of the victim's home.
 """
 
+import json
 from collections.abc import Iterable
 from itertools import combinations, product
 
@@ -71,19 +72,22 @@ class Knowledge:
                 break
         if len(secrets) < 2:
             return None
+        secrets.append(masked.declared)
         return derive_pairwise_mask_seed(secrets, self._salt, masked.round, self._heads[masked.round], roster.items())
 
     def left(self, masked: Masked) -> np.ndarray:
         """Return the update with all known masks removed."""
         begin = 8 + int.from_bytes(masked.file[:8], "little")
-        left = np.frombuffer(masked.file, "<u4", offset=begin).copy()
+        (entry,) = (each for each in json.loads(masked.file[8:begin]).values() if each.get("shape") == [SIZE])
+        offset, _ = entry["data_offsets"]
+        left = np.frombuffer(masked.file, "<u2", SIZE, begin + offset).copy()
         for other in masked.roster.keys() - {masked.account}:
             seed = self.seed(masked, other)
             if seed is not None:
                 stream = Cipher(algorithms.AES(seed[:16]), modes.CTR(bytes(16))).encryptor()
-                mask = np.frombuffer(stream.update(bytes(len(masked.file))), "<u4", offset=begin)
+                mask = np.frombuffer(stream.update(bytes(len(masked.file))), "<u2", SIZE, offset)
                 left += -mask if masked.account < other else mask
-        return left.view(np.int32)
+        return left.view(np.int16)
 
 
 @pytest.fixture(scope="module")
@@ -94,8 +98,8 @@ def known(held: Held) -> Knowledge:
 
 
 def combined(signs: np.ndarray, rows: np.ndarray) -> np.ndarray:
-    """Sums and differences of rows, modulo 2^32; float64 holds them exactly, and is quick."""
-    made: np.ndarray = (signs.astype(np.float64) @ rows).astype(np.int64).astype(np.uint32).view(np.int32)
+    """Sums and differences of rows, modulo 2^16; float64 holds them exactly, and is quick."""
+    made: np.ndarray = (signs.astype(np.float64) @ rows).astype(np.int64).astype(np.uint16).view(np.int16)
     return made
 
 
@@ -184,7 +188,7 @@ def test_no_unmasking_secret_is_stored_on_disk(held: Held) -> None:
                 assert seed is not None
                 secrets.append(seed[:16])
         for plain in (masked.weights, masked.steps.tobytes()):
-            secrets += [plain[place : place + 32] for place in range(len(plain) - 4 * SIZE, len(plain), 1024)]
+            secrets += [plain[place : place + 32] for place in range(len(plain) - 2 * SIZE, len(plain), 1024)]
         for disk_ in (*disks, held.chain):
             for secret in secrets:
                 assert secret not in disk_

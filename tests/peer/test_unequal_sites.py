@@ -127,8 +127,6 @@ def assert_every_site_counts_fully(swarm, peers, sites, rounds):
     assert swarm.chain.model.judged_round == swarm.chain.model.head_round
     assert len({model for peer in peers.values() for model in (peer.best, peer.head)}) == 1
     rows = np.array([site.weight for site in sites])
-    if swarm.manifest.masked:  # A sum would not hide a site that outweighs all others together.
-        rows = np.minimum(rows, rows.sum() - rows)
     for name in peers:
         influence = load_weights(swarm.folder / name, "best")["model"][: len(sites)]
         assert influence == pytest.approx(rounds * rows / rows.sum(), abs=1e-4)

@@ -212,7 +212,7 @@ class LineState:
         self.residual = CompressionResidualStore(ctx.site.home.path)
         self.carried = CarryOver(ctx)
         self.best_score = BestScore(ctx.manifest.metric)
-        self.monitor = ScoreMonitor(ctx.manifest.metric, is_trained=ctx.experiment.earlier.best is not None)
+        self.monitor = ScoreMonitor(ctx.manifest.metric)
         self.monitor.peak = ctx.experiment.good_model
         self.monitor.has_collapsed = ctx.experiment.good_model is not None
         self.guard = UpdateGuard()

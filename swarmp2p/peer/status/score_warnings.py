@@ -46,18 +46,14 @@ def is_clearly_worse(score: float, reference: float, metric: Metric, largest_mag
 class ScoreMonitor:
     """A record of one member's recent scores, which warns if they collapse.
 
-    It warns at once if the direction of `metric` contradicts its name. `subject` names the member's data in a warning,
-    and `is_trained` says that the swarm starts from a best model of an earlier one.
+    It warns at once if the direction of `metric` contradicts its name. `subject` names the member's data in a warning.
 
     Attributes:
         peak: The one among the swarm's best models that has scored best on this member's current data.
         has_collapsed: Whether the best model has become far worse than `peak`, and is still clearly worse.
     """
 
-    def __init__(
-        self, metric: Metric, subject: str = "this member's validation data", *, is_trained: bool = False
-    ) -> None:
-        self._is_trained = is_trained
+    def __init__(self, metric: Metric, subject: str = "this member's validation data") -> None:
         self._metric = metric
         self._subject = subject
         self._scores = deque[float](maxlen=REMEMBERED_SCORES)
@@ -105,9 +101,7 @@ class ScoreMonitor:
         """
         if self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
             self._warn_of_collapse(number or round_, score)
-        self._check_best_model(
-            best_model, best_round, best, is_early=round_ <= REMEMBERED_SCORES and not self._is_trained
-        )
+        self._check_best_model(best_model, best_round, best, is_early=(number or round_) <= REMEMBERED_SCORES)
         self._scores_by_round = {best_round: best, round_: score}
         self._scores.append(score)
         self._largest_magnitude = max(self._largest_magnitude, abs(score))

@@ -132,7 +132,7 @@ def test_a_cell_can_be_run_again_but_not_with_other_settings(tmp_path, chain_url
         ({"rounds": 4}, "`rounds` is 4, but the swarm has 5"),
         ({"members": 3}, "`members` is 3, but the swarm has 2"),
         ({"maximize": True}, "`maximize` is True"),
-        ({"rule": "weighted_mean"}, "`rule` is"),
+        ({"rule": "weighted_mean;codec=plain"}, "`rule` is"),
         ({"draft": {"timing": {"grace": 9}}}, "`timing.grace` in the draft is 9"),
         ({"validators": True}, "`validators` is True"),
         ({"rpc": f"{chain_url}/other"}, "`rpc` differs"),
