@@ -154,7 +154,8 @@ def test_script_and_learner_simulations_produce_identical_models(
     )[0]
     (site.folder / "learners.py").write_text(beginning + AS_LEARNER[framework] + ROUNDED_WEIGHT)
     same = "--members", "3", "--rounds", "3", "--partition", "by_label;alpha=2", "--seed", "5", "--json"
-    both = site("simulate", *same), site("simulate", "learners:rounded", "--data", "learners:DATA", *same)
+    as_project = "--rule", "weighted_mean;codec=masked"  # A project of three sites is masked by default.
+    both = site("simulate", *same), site("simulate", "learners:rounded", "--data", "learners:DATA", *as_project, *same)
     programs, learners = ([each["merged"] for each in json.loads(said[said.index("{") :])["rounds"]] for said in both)
     assert programs == learners
     assert len({*programs}) == 3

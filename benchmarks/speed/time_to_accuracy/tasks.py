@@ -67,7 +67,7 @@ def split_texts(rng: np.random.Generator) -> tuple[list[Rows], Rows]:
         sites.append((windows[:, :-1].clone(), windows[:, -1].clone()))
         tests.append(text[end:].unfold(0, CONTEXT + 1, 1))
     test = torch.cat(tests)
-    test = test[rng.permutation(len(test))[:TEST_ROWS]]
+    test = test[torch.from_numpy(rng.permutation(len(test))[:TEST_ROWS])]
     return sites, (test[:, :-1], test[:, -1])
 
 

@@ -123,7 +123,7 @@ class MemberRoutes(TunnelRoutes):
         self._host.handle(TUNNEL_PROTOCOL_ID, partial(self._accept, node))
         try:
             async with trio.open_nursery() as nursery:
-                self._tls.on_validator_tunnel = partial(nursery.start_soon, self._accept_direct, node)
+                self._tls.on_validator_tunnel = lambda secure: nursery.start_soon(self._accept_direct, node, secure)
                 await trio.sleep_forever()
         finally:
             self._tls.on_validator_tunnel = SecureSocket.close
