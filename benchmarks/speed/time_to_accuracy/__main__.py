@@ -148,7 +148,7 @@ def main() -> None:
             sys.exit(f"error: {task.data_dir} is missing. Run `tools/system-packages {task.package}`.")
     prepare_machine([system.removesuffix("-tuned") for system in options.systems if system != "swarmp2p"])
     torch.set_num_threads(1)
-    problems = []
+    problems: list[str] = []
     for name in names:
         outcomes = {}
         for system in options.systems:
