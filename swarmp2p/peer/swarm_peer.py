@@ -283,7 +283,7 @@ class SwarmPeer:
             epsilon (float): The largest differential privacy budget that each member's training may spend
                 (docs/guides/training/privacy.md). By default, each member decides for itself.
             initial_model (str | Path): The safetensors file of the initial model. Defaults to the learner's weights.
-                With `start_from` and no learner, it supplies the training method, and any layers that start anew.
+                With `start_from` and no learner, it supplies the training method, and any layers that start untrained.
             draft (str | Path | dict): Any other setting (docs/reference/configuration.md), as the path of a draft file
                 or as a dict such as `{"timing": {"merge_timeout": 900}}`. The other arguments take precedence over it.
             cofounders (list[str]): The names of other founders. A new swarm exists only once all of them have passed their
@@ -1036,7 +1036,7 @@ class SwarmPeer:
         Args:
             which: "latest" for every merged model, "best" for those that the members found to be an improvement,
                 "release" for each newest release, or a release's name for that one alone. The default is "latest", but
-                like "best", it leaves out the first models of an experiment in which layers start anew.
+                like "best", it leaves out the first models of an experiment in which layers start untrained.
             framework: "numpy" or "torch". The default is the learner's kind of array, or else as in `load_weights`.
 
         Returns:

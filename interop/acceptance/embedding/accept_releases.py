@@ -215,7 +215,7 @@ def test_four_offices_serve_through_a_rollout_and_a_rollback_and_then_delete_an_
             traces |= list_traces([tmp_path / office.name])
             office.start("2")
             note(f"restarted {office.name} with {len(classes)} intents")
-        north.until("These classes start anew")
+        north.until("These classes start untrained")
 
         def is_better(model):
             on_earlier, on_new = shadow_test(model)

@@ -218,7 +218,7 @@ class Growth(Fact):
     KIND = "growth"
     contract: bytes
     needs_training: bool
-    """Whether so much starts anew that the initial model is no substitute for the source's."""
+    """Whether so much starts untrained that the initial model is no substitute for the source's."""
 
 
 @dataclass(frozen=True, slots=True)

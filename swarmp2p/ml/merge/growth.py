@@ -4,7 +4,7 @@ The new model's untrained weights are the template, and each of its tensors take
 
 * An axis as long as the classes, the columns or the vocabulary is matched by name, in whatever order the names stand.
 * Any other axis that has become longer keeps its first entries, unless names have moved that it may stand for.
-* Everything else starts anew, and so does the state of the training method.
+* Everything else starts untrained, and the state of the training method is reset.
 
 For example, from the classes `card, loan` to `card, fee, loan`, the head's rows 0 and 1 become the rows 0 and 2.
 """
@@ -52,7 +52,7 @@ _START_ANEW_HINT = "To begin with a new model, omit `start_from`."
 
 @dataclass
 class GrowthReport:
-    """What a new model has taken from the old one. `str` says it in a few sentences."""
+    """What a new model has taken from the old one. `str()` returns a report for the log."""
 
     added: dict[str, list[str]] = field(default_factory=dict)
     """The new names of each kind whose order or number has changed, such as "classes"."""
@@ -67,10 +67,10 @@ class GrowthReport:
     def __str__(self) -> str:
         sentences = [f"Its {kind} are matched by name." for kind in self.added]
         for template, names in (
-            *((f"These {kind} start anew: {{}}.", names) for kind, names in self.added.items()),
+            *((f"These {kind} start untrained: {{}}.", names) for kind, names in self.added.items()),
             *((f"These {kind} are dropped: {{}}.", names) for kind, names in self.removed.items()),
-            ("These tensors keep their first entries, and the added ones start anew: {}.", self.by_position),
-            ("These tensors start anew: {}.", self.new_tensors),
+            ("These tensors keep their first entries, and the added ones start untrained: {}.", self.by_position),
+            ("These tensors start untrained: {}.", self.new_tensors),
             ("These tensors are dropped: {}.", self.dropped_tensors),
         ):
             if names:
@@ -264,7 +264,7 @@ def _require_clear_axis(
 def _match_tensor(
     before: TensorHeaderEntry, after: TensorHeaderEntry, axes: Sequence[_NamedAxis], report: GrowthReport
 ) -> tuple[list[Sequence[int]], list[Sequence[int]]] | None:
-    """Return the indices to take and those to fill along each axis, or None if the tensor starts anew."""
+    """Return the indices to take and those to fill along each axis, or None if the tensor starts untrained."""
     taken: list[Sequence[int]] = []
     placed: list[Sequence[int]] = []
     kept_shares = []

@@ -1,6 +1,6 @@
 """The rule that keeps a service from getting a barely trained model in place of a good one.
 
-It concerns an experiment that starts from another one, but with layers that start anew. Its models are withheld from the
+It concerns an experiment that starts from another one, but with layers that start untrained. Its models are withheld from the
 calls that choose for a service, until one of these holds:
 
 * This member scores the latest and the best model about as well as its last one from the earlier experiment.
@@ -54,8 +54,8 @@ class Withholding:
                 self._has_read_home = True
                 if self._is_withheld and not self._has_caught_up():
                     _log.warning(
-                        "Parts of this experiment's model start anew. Until it has caught up, models() yields nothing and "
-                        'load_weights() returns the earlier experiment\'s model. Pass "latest" to get it now'
+                        "Parts of this experiment's model start untrained. Until it has caught up, models() yields nothing "
+                        'and load_weights() returns the earlier experiment\'s model. Pass "latest" to get it now'
                     )
         self._is_withheld = self._is_withheld and not self._has_caught_up()
         return self._is_withheld

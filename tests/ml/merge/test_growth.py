@@ -40,7 +40,7 @@ def head(make, classes, width=2):
 def test_rows_follow_their_classes(grow):
     weights, report = grow(head(trained, ["card", "Loan", "tax"]), head(fresh, ["loan", "fee", "card", "pin"]))
     assert weights == {"body": [[1, 2], [3, 4]], "weight": [[3, 4], [-1, -1], [1, 2], [-1, -1]], "bias": [2, -1, 1, -1]}
-    assert "These classes start anew: fee, pin. These classes are dropped: tax." in str(report)
+    assert "These classes start untrained: fee, pin. These classes are dropped: tax." in str(report)
     assert not report.needs_training
 
 
@@ -87,12 +87,12 @@ def test_an_axis_without_names_keeps_its_first_entries(grow, length, needs_train
     assert (report.by_position, report.needs_training) == (["bias"], needs_training)
 
 
-def test_other_layers_start_anew_and_are_reported(grow):
+def test_other_layers_start_untrained_and_are_reported(grow):
     old = {"kept": trained(2), "narrower": trained(3), "gone": trained(1), "count": np.array(7)}
     new = {"kept": np.zeros(2, np.float64), "narrower": fresh(2), "added": fresh(1), "count": np.array(0)}
     weights, report = grow(old, new)
     assert weights == {"kept": [1, 2], "narrower": [-1, -1], "added": [-1], "count": 7}
-    assert "start anew: added, narrower. These tensors are dropped: gone." in str(report)
+    assert "start untrained: added, narrower. These tensors are dropped: gone." in str(report)
     assert report.needs_training
 
 

@@ -39,7 +39,9 @@ def test_members_follow_a_grown_model_once_their_learners_fit(tmp_path, caplog):
         wait_until(lambda: "has more classes than the swarm's model" in caplog.text)
         founder.close()
         founder = homes.create(Classifier(NEW), experiment="more", start_from="default", on_message=messages.append)
-        assert any("Its classes are matched by name. These classes start anew: fee, pin." in each for each in messages)
+        assert any(
+            "Its classes are matched by name. These classes start untrained: fee, pin." in each for each in messages
+        )
         grown = next(restarted.result().models())
         assert (grown.classes, measure_accuracy(grown, OLD)) == ([*NEW], 1)
 
