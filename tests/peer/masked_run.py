@@ -37,7 +37,8 @@ from swarmp2p.core.mask_groups import masking_group_public_keys
 from swarmp2p.core.types import Address, Digest, Phase, bitmap_of
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.ml.merge.masked_grid import MaskedGridCodec
-from swarmp2p.peer.round.masking import SecureAggregationMasker
+from swarmp2p.ml.merge.secure_aggregation import Declaration
+from swarmp2p.peer.round.masking import SecureAggregationMasker, draw_declaring_key
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS
 from swarmp2p.testing.memory_swarm import MemorySwarm
@@ -49,7 +50,7 @@ FINISHES = "bob"
 WITHHOLDS, AGAIN = "erin", "erin, with another key"
 COLLUDERS = ("dave", WITHHOLDS, AGAIN)
 SIZE = 4096
-"""Elements of the model."""
+"""Elements of the model. It is a vector, so updates always have fractions."""
 RULE = "weighted_mean;codec=masked;mask_bits=16"
 SETTINGS = {"f": 2, "min_updates": 4, "grace": 10, "collect_timeout": 12, "settings": LOCAL_SETTINGS}
 MADE_UP = (200, 201)
@@ -68,7 +69,7 @@ class Masked:
     weights: bytes
     """The unmasked weights."""
     steps: np.ndarray
-    """The quantized update before masking, as int16."""
+    """The update's steps and their fractions before masking, as int16."""
     declared: bytes
     """The weights that the member was shown for its group, on which the masks depend."""
 
@@ -83,8 +84,8 @@ class Held:
     """Copies of the victim's home, one per masked update."""
     refused: list[str] = field(default_factory=list)
     """Why the victim did not mask."""
-    made_up: X25519PrivateKey = field(default_factory=X25519PrivateKey.generate)
-    """The mask key that the victim is shown for fake or absent members."""
+    made_up: X25519PrivateKey = field(default_factory=lambda: draw_declaring_key(Declaration(1, 0)))
+    """The mask key that the victim is shown for fake or absent members. A huge exponent would round its update to 0."""
     chain: bytes = b""
     evidence: SwarmStateAndHistory = None  # type: ignore[assignment]
 
@@ -228,7 +229,7 @@ def recording_write(unmasked):
 
     def write(codec, trained, head, out, own, group, masks):
         right(codec, trained, head, out, own, group)
-        (steps,) = (values for values in load(out.read_bytes()).values() if values.size == SIZE)
+        steps = np.concatenate([values for _, values in sorted(load(out.read_bytes()).items()) if values.size == SIZE])
         right(codec, trained, head, out, own, group, masks)
         unmasked[out.read_bytes()] = steps.view(np.int16), b"".join(each.weight.to_bytes(4) for each in group)
 

@@ -78,14 +78,13 @@ class Knowledge:
     def left(self, masked: Masked) -> np.ndarray:
         """Return the update with all known masks removed."""
         begin = 8 + int.from_bytes(masked.file[:8], "little")
-        (entry,) = (each for each in json.loads(masked.file[8:begin]).values() if each.get("shape") == [SIZE])
-        offset, _ = entry["data_offsets"]
-        left = np.frombuffer(masked.file, "<u2", SIZE, begin + offset).copy()
+        offset, _ = json.loads(masked.file[8:begin])["way@0"]["data_offsets"]
+        left = np.frombuffer(masked.file, "<u2", 2 * SIZE, begin + offset).copy()
         for other in masked.roster.keys() - {masked.account}:
             seed = self.seed(masked, other)
             if seed is not None:
                 stream = Cipher(algorithms.AES(seed[:16]), modes.CTR(bytes(16))).encryptor()
-                mask = np.frombuffer(stream.update(bytes(len(masked.file))), "<u2", SIZE, offset)
+                mask = np.frombuffer(stream.update(bytes(len(masked.file))), "<u2", 2 * SIZE, offset)
                 left += -mask if masked.account < other else mask
         return left.view(np.int16)
 

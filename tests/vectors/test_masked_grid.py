@@ -6,9 +6,9 @@ from safetensors.numpy import load
 
 from swarmp2p.common.identity import Key
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.ml.merge.secure_aggregation import Declaration, PairwiseMask, derive_pairwise_mask_seed
+from swarmp2p.ml.merge.secure_aggregation import PairwiseMask, derive_pairwise_mask_seed
 from swarmp2p.ml.merge.tensors import memory_map_model_file, read_schema
-from swarmp2p.peer.round.masking import read_exponent
+from swarmp2p.peer.round.masking import read_declaration
 from tests.ml.merge.files import merge_file
 from tests.vectors import each_case, read_vectors
 
@@ -24,9 +24,7 @@ def test_updates_differ_only_in_their_rounding(case, tmp_path):
     keys = [Key(bytes.fromhex(member["secret"])) for member in case["members"]]
     drafts = [X25519PrivateKey.from_private_bytes(bytes.fromhex(member["draft_secret"])) for member in case["members"]]
     roster = [(key.address, draft.public_key().public_bytes_raw()) for key, draft in zip(keys, drafts, strict=True)]
-    group = [
-        Declaration(each["weight"], read_exponent(key)) for each, (_, key) in zip(case["members"], roster, strict=True)
-    ]
+    group = [read_declaration(each["weight"], key) for each, (_, key) in zip(case["members"], roster, strict=True)]
     round_identity = bytes.fromhex(VECTORS["salt"]), VECTORS["round"], bytes.fromhex(VECTORS["head_digest"])
     for me, member in enumerate(case["members"]):
         trained.write_bytes(bytes.fromhex(member["trained"]))
@@ -38,10 +36,10 @@ def test_updates_differ_only_in_their_rounding(case, tmp_path):
             seed = derive_pairwise_mask_seed([*secrets, codec.bind(group)], *round_identity, roster)
             masks.append(PairwiseMask(seed, me < other))
         codec.write(*files, update, group[me], group, masks)
-        own, given = update.read_bytes(), bytes.fromhex(member["update"])
-        rounded = load(own)["weight@0"]
-        assert own[: -rounded.nbytes] == given[: -rounded.nbytes]
-        assert np.abs((rounded - load(given)["weight@0"]).view(np.int16)).max() == 1
+        own, given = load(update.read_bytes()), load(bytes.fromhex(member["update"]))
+        rounded = "weight@0:fraction" if any(each.needs_fractions for each in group) else "weight@0"
+        assert np.abs((own.pop(rounded) - given.pop(rounded)).view(np.int16)).max() == 1
+        np.testing.assert_equal(own, given)
 
 
 @each_case(VECTORS["cases"])

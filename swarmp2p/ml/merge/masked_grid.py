@@ -9,6 +9,8 @@ Invariants:
 * No sum can wrap around, so nothing is clipped, and no weight is capped.
 * Rounding is random and unbiased, so a site with a tiny share still counts. An unchanged element stays unchanged.
 * The same weights give the same integers, because the changes themselves seed the rounding.
+* Where 16 bits would blur a part of the model, a second word holds the *fraction* of a step. Otherwise that word is an
+  unmasked zero, which takes no time to send.
 * All other tensors need no step. They have 64 bits before the point, and 54 after it.
 
 For example, three members with the weights 8, 1 and 1 change an element by 0, 1 and 1. They declare 2^-127, 2 and 2, so
@@ -19,6 +21,7 @@ import math
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
@@ -26,7 +29,7 @@ import numpy as np
 
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.core.errors import InvalidUpdate
-from swarmp2p.core.tensor_schema import ModelFileSchema, TensorHeaderEntry, TensorSpec
+from swarmp2p.core.tensor_schema import ITEM_SIZE_BY_DTYPE, ModelFileSchema, TensorHeaderEntry, TensorSpec
 from swarmp2p.ml.merge.alignment import (
     TENSOR_NAME_OFFSET_SEPARATOR,
     chunk_aligned_update_schema,
@@ -42,6 +45,7 @@ from swarmp2p.ml.merge.chunk_layout import (
     tensors_by_name,
 )
 from swarmp2p.ml.merge.floats import FLOATS, TensorElementArray
+from swarmp2p.ml.merge.masked_precision import has_fine_detail, is_thin
 from swarmp2p.ml.merge.secure_aggregation import (
     CorruptedMaskedSumError,
     Declaration,
@@ -56,6 +60,8 @@ MIN_EXPONENT = -127
 """The lowest exponent that a member declares. A byte holds this one and the next 255."""
 STEP_SUFFIX = ":step"
 """The suffix of the tensor with a piece's step. It is masked too, so its sum shows whether the masks have cancelled."""
+FRACTION_SUFFIX = ":fraction"
+"""The suffix of the tensor with the fractions of a piece's 16-bit steps."""
 FRACTION_UNIT = 2.0**-54
 """The value of 1 in the second word of an exact element. The fractions of 256 members add up to less than 2^63."""
 MAX_EXACT_CHANGE = 2.0**62
@@ -64,7 +70,7 @@ _MAX_STEP_CODE = (1023 + 128) << 20
 
 
 class MaskedGridCodec(MaskedCodec):
-    """The codec whose large trained tensors have `bits` bits per element, which is 16 or 64."""
+    """The codec whose large trained tensors have `bits` bits per element, which is 16 or 64, besides any fractions."""
 
     name = "masked.2"
     keep = 3
@@ -83,6 +89,11 @@ class MaskedGridCodec(MaskedCodec):
     def sources(self, update: ModelFileSchema, part: TensorElementRange) -> list[TensorElementRange]:
         return [source for piece in self.pieces(update, part) for source in _locate(update, piece)]
 
+    def sent(self, update: ModelFileSchema) -> int:
+        """Return the payload size of an update in a round without fractions."""
+        fractions = (tensor for tensor in update.tensors if tensor.name.endswith(FRACTION_SUFFIX))
+        return super().sent(update) - sum(tensor.stop - tensor.start for tensor in fractions)
+
     def merged_weights(self, weights: Sequence[int], groups: Sequence[Sequence[int]]) -> Sequence[int]:
         return [sum(weights[index] for index in group) for group in groups]
 
@@ -90,19 +101,21 @@ class MaskedGridCodec(MaskedCodec):
 
     def declare(self, weight: int, trained: TensorElementReader, head: TensorElementReader) -> Declaration:
         large = large_trained_tensor_names(trained.schema)
-        bound = 0.0
+        bounds: dict[TensorHeaderEntry, float] = {}
         for part in iter_tensor_element_batches(trained.schema):
             changes = read_changes(part, trained, head)
             largest = max(float(changes.max()), -float(changes.min()))
             if part.tensor.name in large:
-                bound = max(bound, largest)
+                bounds[part.tensor] = max(bounds.get(part.tensor, 0.0), largest)
             elif largest >= MAX_EXACT_CHANGE:
                 raise InvalidUpdate(
                     f"Tensor {part.tensor} has changed by {largest:.3g}, but secure aggregation can add up changes "
                     f"only below {MAX_EXACT_CHANGE:.3g}.",
                     "Check whether training has diverged. If such values are expected, express them in a larger unit.",
                 )
-        return Declaration(weight, max(MIN_EXPONENT, math.frexp(bound)[1]) if bound else MIN_EXPONENT)
+        bound = max(bounds.values(), default=0.0)
+        exponent = max(MIN_EXPONENT, math.frexp(bound)[1]) if bound else MIN_EXPONENT
+        return Declaration(weight, exponent, needs_fractions=self.bits == 16 and has_fine_detail(trained, bounds))
 
     def bind(self, group: Sequence[Declaration]) -> bytes:
         """Return the weights. Members who were shown different ones could otherwise add up to one member's update."""
@@ -119,15 +132,21 @@ class MaskedGridCodec(MaskedCodec):
     ) -> None:
         update = self.schema(trained.schema)
         streams = [MaskStream(mask) for mask in masks]
-        share = own.weight / sum(each.weight for each in group)
-        step_code = self._choose_step_code(group)
+        encoder = _Encoder(
+            trained,
+            head,
+            share=own.weight / sum(each.weight for each in group),
+            step_code=self._choose_step_code(group),
+            members=len(group),
+            all_need_fractions=any(each.needs_fractions for each in group),
+        )
         with open_atomic_write(out, flush=False) as file:
             file.write(update.head)
             for tensor in update.tensors:
-                if TENSOR_NAME_OFFSET_SEPARATOR not in tensor.name:  # The padding is not masked, so that it compresses.
+                if encoder.is_unused(tensor):  # Such a tensor is not masked, so that it compresses.
                     file.write(bytes(tensor.stop - tensor.start))
                     continue
-                for integers in _encode_tensor(tensor, trained, head, share, step_code):
+                for integers in encoder.encode(tensor):
                     for stream in streams:
                         stream.add_to(integers)
                     file.write(integers.data)
@@ -169,8 +188,12 @@ def _lay_out_update(weights: ModelFileSchema, bits: int) -> ModelFileSchema:
     large = large_trained_tensor_names(weights)
 
     def encode_entries(tensor: TensorHeaderEntry, name: str, shape: tuple[int, ...]) -> list[TensorSpec]:
-        values = (name, f"U{bits}", shape) if tensor.name in large else (name, "U64", (*shape, 2))
-        return [values, (name + STEP_SUFFIX, "U64", (1,))]
+        step = (name + STEP_SUFFIX, "U64", (1,))
+        if tensor.name not in large:
+            return [(name, "U64", (*shape, 2)), step]
+        if bits == 64:
+            return [(name, "U64", shape), step]
+        return [(name, "U16", shape), (name + FRACTION_SUFFIX, "U16", shape), step]
 
     return chunk_aligned_update_schema(weights, encode_entries)
 
@@ -179,13 +202,23 @@ def _is_exact(stored: TensorHeaderEntry) -> bool:
     return len(stored.shape) == 2
 
 
-def _locate(update: ModelFileSchema, piece: TensorElementRange) -> tuple[TensorElementRange, TensorElementRange]:
-    """Return the ranges of an update that hold a piece's step and its integers."""
+def _locate(update: ModelFileSchema, piece: TensorElementRange) -> list[TensorElementRange]:
+    """Return the ranges of an update that hold a piece's step, its integers, and any fractions of 16-bit steps."""
     tensors = tensors_by_name(update)
     stored = tensors[piece.tensor.name]
     words = 2 if _is_exact(stored) else 1
-    step = TensorElementRange(tensors[stored.name + STEP_SUFFIX], 0, 1)
-    return step, TensorElementRange(stored, piece.first * words, piece.count * words)
+    ranges = [
+        TensorElementRange(tensors[stored.name + STEP_SUFFIX], 0, 1),
+        TensorElementRange(stored, piece.first * words, piece.count * words),
+    ]
+    if stored.dtype == "U16":
+        ranges.append(TensorElementRange(tensors[stored.name + FRACTION_SUFFIX], piece.first, piece.count))
+    return ranges
+
+
+def _count_fractions_per_step(members: int) -> int:
+    """Return the finest division of a step with which the members' fractions, of up to half a step, fit into 16 bits."""
+    return 2 * (2**15 // members - 2)
 
 
 def _decode_step(code: int) -> float:
@@ -193,25 +226,56 @@ def _decode_step(code: int) -> float:
     return step
 
 
-def _encode_tensor(
-    stored: TensorHeaderEntry, trained: TensorElementReader, head: TensorElementReader, share: float, step_code: int
-) -> Iterator[TensorElementArray]:
-    """Yield the unmasked integers of an update's tensor in batches."""
-    name, _, position = stored.name.rpartition(TENSOR_NAME_OFFSET_SEPARATOR)
-    if position.endswith(STEP_SUFFIX):
-        yield np.array([step_code], "<u8")
-        return
-    tensor = tensors_by_name(trained.schema)[name]
-    end = int(position) + stored.shape[0]
-    for first in range(int(position), end, TENSOR_ELEMENTS_PER_BATCH):
-        part = TensorElementRange(tensor, first, min(TENSOR_ELEMENTS_PER_BATCH, end - first))
-        changes = read_changes(part, trained, head)
-        if _is_exact(stored):
-            yield _split_at_point(changes * share)
-        else:
-            size = 2 if stored.dtype == "U16" else 8
-            changes *= share / _decode_step(step_code)
-            yield _round_at_random(changes).astype(f"<i{size}").view(f"<u{size}")
+@dataclass(frozen=True, slots=True)
+class _Encoder:
+    """The source of one member's unmasked integers in one round."""
+
+    trained: TensorElementReader
+    head: TensorElementReader
+    share: float
+    step_code: int
+    members: int
+    all_need_fractions: bool
+
+    def is_unused(self, stored: TensorHeaderEntry) -> bool:
+        """Return whether an update's tensor is padding, or holds fractions that this round does without."""
+        if TENSOR_NAME_OFFSET_SEPARATOR not in stored.name:
+            return True
+        return stored.name.endswith(FRACTION_SUFFIX) and not self._has_fractions(stored)
+
+    def encode(self, stored: TensorHeaderEntry) -> Iterator[TensorElementArray]:
+        """Yield the integers of an update's tensor in batches."""
+        if stored.name.endswith(STEP_SUFFIX):
+            yield np.array([self.step_code], "<u8")
+            return
+        tensor, start = self._find_origin(stored)
+        end = start + stored.shape[0]
+        for first in range(start, end, TENSOR_ELEMENTS_PER_BATCH):
+            part = TensorElementRange(tensor, first, min(TENSOR_ELEMENTS_PER_BATCH, end - first))
+            changes = read_changes(part, self.trained, self.head)
+            if _is_exact(stored):
+                yield _split_at_point(changes * self.share)
+            else:
+                changes *= self.share / _decode_step(self.step_code)
+                size = ITEM_SIZE_BY_DTYPE[stored.dtype]
+                yield self._round(stored, changes).astype(f"<i{size}").view(f"<u{size}")
+
+    def _round(self, stored: TensorHeaderEntry, steps: TensorElementArray) -> TensorElementArray:
+        if not self._has_fractions(stored):
+            return _round_at_random(steps)
+        wholes: TensorElementArray = np.rint(steps)
+        if stored.name.endswith(FRACTION_SUFFIX):
+            return _round_at_random((steps - wholes) * _count_fractions_per_step(self.members))
+        return wholes
+
+    def _has_fractions(self, stored: TensorHeaderEntry) -> bool:
+        tensor, _ = self._find_origin(stored)
+        return stored.dtype == "U16" and (self.all_need_fractions or is_thin(tensor))
+
+    def _find_origin(self, stored: TensorHeaderEntry) -> tuple[TensorHeaderEntry, int]:
+        """Return the model's tensor of which an update's tensor holds a piece, and the piece's first element."""
+        name, _, first = stored.name.removesuffix(FRACTION_SUFFIX).rpartition(TENSOR_NAME_OFFSET_SEPARATOR)
+        return tensors_by_name(self.trained.schema)[name], int(first)
 
 
 def _split_at_point(changes: TensorElementArray) -> TensorElementArray:
@@ -229,13 +293,16 @@ def _round_at_random(levels: TensorElementArray) -> TensorElementArray:
 
 def _decode_sum(updates: Sequence[ChunkedTensorReader], piece: TensorElementRange, group: int) -> TensorElementArray:
     """Return the weighted mean of a group's changes in float64."""
-    step_part, integers_part = _locate(updates[0].schema, piece)
+    step_part, integers_part, *fractions_parts = _locate(updates[0].schema, piece)
     code, remainder = divmod(int(_add_up(updates, step_part)[0]), len(updates))
     if remainder or not 0 < code <= _MAX_STEP_CODE:
         raise CorruptedMaskedSumError(group)
     sums = _add_up(updates, integers_part).astype(np.float64)
     if _is_exact(integers_part.tensor):
         return sums[::2] + sums[1::2] * FRACTION_UNIT
+    for part in fractions_parts:
+        if (fractions := _add_up(updates, part)).any():
+            sums += fractions / _count_fractions_per_step(len(updates))
     return sums * _decode_step(code)
 
 

@@ -70,6 +70,8 @@ class Declaration(NamedTuple):
     weight: int
     exponent: int | None = None
     """The power of two that bounds the changes of its large tensors, or None if the codec needs no bound."""
+    needs_fractions: bool = False
+    """Whether its group must also send fractions of a step."""
 
 
 class MaskedCodec(Wire):

@@ -76,7 +76,7 @@ class SecureAggregationMasker:
         def declare() -> tuple[Declaration, X25519PrivateKey]:
             head = memory_map_model_file(ctx.content.path(update.base))
             declaration = self._codec().declare(update.weight, MemoryMappedModelFile(schema, weights), head)
-            return declaration, draw_declaring_key(declaration.exponent)
+            return declaration, draw_declaring_key(declaration)
 
         declaration, key = await ctx.run_in_thread(declare)
         await trio.lowlevel.checkpoint()  # A peer that is closing would not discard a new draft.
@@ -193,25 +193,26 @@ class SecureAggregationMasker:
         )
 
 
-def draw_declaring_key(exponent: int | None) -> X25519PrivateKey:
-    """Draw keys until the first byte of a public key states `exponent`, which takes 256 draws on average.
+def draw_declaring_key(declaration: Declaration) -> X25519PrivateKey:
+    """Draw keys until nine bits of a public key state `declaration`, which takes 512 draws on average.
 
-    The contract stores that key, and the masks depend on it, so the exponent needs no message of its own.
+    The contract stores that key, and the masks depend on it, so the declaration needs no message of its own.
     """
     while True:
         key = X25519PrivateKey.generate()
-        if exponent in (None, read_exponent(key.public_key().public_bytes_raw())):
+        stated = read_declaration(declaration.weight, key.public_key().public_bytes_raw())
+        if declaration.exponent is None or stated == declaration:
             return key
 
 
-def read_exponent(public_key: bytes) -> int:
-    return public_key[0] + MIN_EXPONENT
+def read_declaration(weight: int, public_key: bytes) -> Declaration:
+    return Declaration(weight, public_key[0] + MIN_EXPONENT, needs_fractions=bool(public_key[1] & 1))
 
 
 def read_declarations(view: View, roster: Mapping[Address, Digest]) -> dict[Address, Declaration]:
     """Return what the members of a secure aggregation group (`roster`) have joined the round with, in its order."""
     weights = {member.address: member.weight for member in view.members}
-    return {address: Declaration(weights[address], read_exponent(key)) for address, key in roster.items()}
+    return {address: read_declaration(weights[address], key) for address, key in roster.items()}
 
 
 def require_own_declaration(

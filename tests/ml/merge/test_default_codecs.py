@@ -112,6 +112,8 @@ def test_masks_give_the_mean_in_the_first_round(shape, rule, means, weights, exp
         ({"codec": "int8"}, 1, 1, 1e-6),
         ({"codec": "int8"}, 1024, 3, 0.02),
         ({"rule": f"{MASKED};mask_bits=16"}, 1, 1, 1e-6),
+        ({"rule": f"{MASKED};mask_bits=16;down=plain"}, 1024, 1, 1e-4),
+        ({"rule": f"{MASKED};mask_bits=16"}, 1024, 3, 0.02),
         ({"rule": MASKED}, 1024, 1, 1e-6),
     ],
 )

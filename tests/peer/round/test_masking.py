@@ -25,7 +25,7 @@ from swarmp2p.core.local_state import WeightsAwaitingMasking
 from swarmp2p.core.mask_groups import masking_group_public_keys
 from swarmp2p.core.messages import Invite
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.ml.merge.secure_aggregation import PairwiseMask
+from swarmp2p.ml.merge.secure_aggregation import Declaration, PairwiseMask
 from swarmp2p.peer.round.masking import (
     SecureAggregationMasker,
     draw_declaring_key,
@@ -212,11 +212,13 @@ async def test_members_with_separate_node_keys_can_mask(tmp_path: Path) -> None:
         assert model.results[model.head_round].included.bit_count() == len(NAMES)
 
 
-@pytest.mark.parametrize("exponent", [-127, 0, 128])
-def test_the_key_with_which_a_member_joins_declares_its_exponent(exponent) -> None:
-    key = draw_declaring_key(exponent).public_key().public_bytes_raw()
+@pytest.mark.parametrize(
+    "declaration", [Declaration(70, -127), Declaration(70, 0, needs_fractions=True), Declaration(70, 128)]
+)
+def test_the_key_with_which_a_member_joins_states_its_declaration(declaration) -> None:
+    key = draw_declaring_key(declaration).public_key().public_bytes_raw()
     view = replace(collecting(), members=(replace(member(0), weight=70),))
-    assert read_declarations(view, {member(0).address: key}) == {member(0).address: (70, exponent)}
+    assert read_declarations(view, {member(0).address: key}) == {member(0).address: declaration}
 
 
 @pytest.mark.parametrize(
