@@ -57,7 +57,7 @@ def test_the_members_of_a_finished_swarm_start_again_and_keep_their_models(name,
 
 @pytest.mark.parametrize(
     "name",
-    ["learner_apps-116b3d5b", *map(long_case, ["callback_apps-116b3d5b", "nested-116b3d5b", "wide_apps-a2a3b138"])],
+    ["learner_apps-116b3d5b", *map(long_case, ["callback_apps-116b3d5b", "nested-116b3d5b", "wide_apps-af3d4f08"])],
 )
 def test_an_unfinished_swarm_keeps_its_method_and_terms_and_ends_with_the_models_of_its_release(name, tmp_path):
     kind, _, commit = name.partition("-")
