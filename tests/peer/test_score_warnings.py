@@ -77,6 +77,16 @@ def test_the_best_model_may_be_worse_than_the_first_ones_or_on_harder_data(caplo
     assert caplog.messages == []
 
 
+def test_a_biased_member_of_a_slow_swarm_is_warned_only_once_its_score_has_settled(caplog):
+    """The model approaches the sites' common optimum, and on its way passes the one of this member."""
+    losses = [(4.5 * (1 - 0.82**round_) - 1.5) ** 2 for round_ in range(1, 31)]
+    watch_outvoted_member(LOSS, losses)
+    assert caplog.messages == []
+    watch_outvoted_member(LOSS, [*losses, 11, 14, 14, 14])
+    (warning,) = caplog.messages
+    assert "is 14, against 8." in warning
+
+
 def test_harder_data_is_no_collapse(caplog):
     watch(ACCURACY, [0.9, 0.94, 0.95, 0.4], best=0.45)
     assert caplog.messages == []

@@ -28,6 +28,8 @@ REMEMBERED_SCORES = 5
 """The number of recent scores, all of which must be far better than a collapsed one, so that a swing is no collapse."""
 MIN_SCORES_BEFORE_COLLAPSE = 3
 """The number of positive scores that suffices. A loss needs all remembered ones, to have a range."""
+NEGLIGIBLE_DECLINE = 0.01
+"""The relative decline from one best model to the next below which a member's score has settled."""
 MERGES_BEFORE_LOCAL_MODEL_EVALUATION = 10
 """The number of merges after which the learner's local model is validated once, for comparison.
 
@@ -60,6 +62,8 @@ class ScoreMonitor:
         self._largest_magnitude = 0.0
         self._scores_by_round: dict[int, float | None] = {}
         """The scores of the best and of the latest model, as of the previous round."""
+        self._settling_score: float | None = None
+        """The best model's last score, during the first rounds and for as long as it has kept falling since."""
         self.peak: LastGoodModel | None = None
         self.has_collapsed = False
         if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
@@ -134,6 +138,7 @@ class ScoreMonitor:
         """Warn if the others have outvoted this member until the best model is far worse here than an earlier one was.
 
         The first models do not count, because one that has not yet learned the other sites' classes can suit a biased site.
+        Nor do the next ones while the score falls from each to the next, as it does in a swarm that learns slowly.
         """
         peak = self.peak
         if self.has_collapsed and peak is not None:
@@ -154,10 +159,16 @@ class ScoreMonitor:
             self.has_collapsed = True
             return
         has_same_data = best == earlier_score
-        if best is None or is_early:
+        is_settling = is_early or self._keeps_falling(best)
+        self._settling_score = best if is_settling else None
+        if best is None or is_settling:
             self.peak = None
         elif peak is None or not has_same_data or self._gain(best, peak.score) >= 0:
             self.peak = LastGoodModel(model, best_round, best)
+
+    def _keeps_falling(self, best: float | None) -> bool:
+        last = self._settling_score
+        return best is not None and last is not None and -self._gain(best, last) > NEGLIGIBLE_DECLINE * abs(last)
 
 
 def describe_outlier(subject: str, metric: Metric) -> str:
