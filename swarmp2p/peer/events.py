@@ -42,7 +42,10 @@ class Round(_CidReprMixin, _JsonMixin):
     """The summary of a completed training round whose merged model this peer has loaded."""
 
     number: int
-    """The number of the round. Rounds that merged nothing also have a number."""
+    """The number of the round in its experiment, which is 1 for the first one after `start_from`, unlike `total_rounds`.
+
+    Rounds that merged nothing also have a number.
+    """
     phase: Phase
     """The phase of the swarm at the time this peer applied the merge."""
     leaders: tuple[str, ...]
