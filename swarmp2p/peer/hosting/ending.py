@@ -33,9 +33,10 @@ async def pause_training(ctx: Context, records: FounderRecords, exchange: Roster
     pause = await trio.to_thread.run_sync(records.pause, ctx.manifest.contract, PAUSE_SECONDS)
     exchange.apply()
     view = ctx.view
-    others = [each.address for each in view.members if view.active >> each.index & 1 and each.address != ctx.store.me]
+    others = [each for each in view.members if view.active >> each.index & 1 and each.address != ctx.store.me]
     with trio.move_on_after(timeouts.adapt(PAUSE_DELIVERY_TIMEOUT)):
-        while not all(exchange.has_informed(member, pause) for member in others):
+        # Nothing reaches a revoked member, which stays active until it is expelled.
+        while not all(each.owner in ctx.site.revoked or exchange.has_informed(each.address, pause) for each in others):
             await trio.sleep(CHECK_INTERVAL)
     if (await ctx.contract.state()).phase is Phase.MERGING:
         await trio.sleep(timeouts.adapt(LAST_MERGE_DELAY))

@@ -174,7 +174,9 @@ async def hand_over(
         successor = founded.manifest.contract
         sign_handover(records, plan, founded.manifest)
         if (order := records.roster.current.open_order(own.contract)) is not None and order.action == RETURN:
-            records.sign(Completion(str(order.id), took_effect=True))
+            # A revoked key gets no invitation to the successor, so the members need not expel it there.
+            subjects = [str(order.id), *(key.hex() for key in records.roster.current.unexpelled)]
+            records.sign(*(Completion(subject, took_effect=True) for subject in subjects))
         if plan.origin.start_from:  # It replaces the present swarm as the first part of its experiment.
             roster = records.roster.current
             if (stated := roster.stated_settings(own.contract)) is not None:
