@@ -14,7 +14,7 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.roster import Standing
-from swarmp2p.control.terms.roster_facts import Admission, Deletion, Move, Origin, Revocation, WeightLimit
+from swarmp2p.control.terms.roster_facts import Admission, Deletion, Move, Origin, Release, Revocation, WeightLimit
 from swarmp2p.core.chain_view import Member
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.round_rules import count_awaited_members
@@ -22,6 +22,7 @@ from swarmp2p.core.types import Address, Status
 from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.release_files import NEWEST_RELEASE
 from swarmp2p.peer.hosting.founder_contact import NO_SECRET
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.granted_invitations import complete_invitation
@@ -216,7 +217,12 @@ class MemberTicketServer(TicketServer):
         invitations = (
             self._invite(member, 0 if request.observer and not member.term else max_weight) if is_needed else []
         )
-        return StandingResponse(standing.value, [invitation.to_json() for invitation in invitations])
+        releases = [
+            entry.to_json()
+            for entry in ctx.site.roster.current.entries.values()
+            if isinstance(entry.fact, Release) and request.release in (NEWEST_RELEASE, entry.fact.name)
+        ]
+        return StandingResponse(standing.value, [invitation.to_json() for invitation in invitations], roster=releases)
 
     async def _read_member(self, key: Address) -> Member:
         """Return the contract's entry for a key. An expulsion from another experiment counts for this one too."""

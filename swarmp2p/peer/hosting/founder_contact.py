@@ -116,6 +116,20 @@ async def ask_for_standing(
         FounderRunsOtherExperiment: If the founder has left this swarm for another one.
         ConfigError: If the founder refuses the request, or its answer is invalid.
     """
+    standing, response = await _ask_founder(home, manifest, roster, is_observer=is_observer)
+    invitation = next(map(Invitation.from_json, response.invitations), None)
+    return standing, None if invitation is None or invitation.invite.stake else invitation
+
+
+async def ask_for_release(home: Home, manifest: Manifest, roster: Roster, name: str) -> list[dict[str, Any]]:
+    """Return the founder's unverified entries about a release. The errors are those of `ask_for_standing`."""
+    _, response = await _ask_founder(home, manifest, roster, release=name)
+    return response.roster
+
+
+async def _ask_founder(
+    home: Home, manifest: Manifest, roster: Roster, *, is_observer: bool = False, release: str = ""
+) -> tuple[Standing, StandingResponse]:
     ticket = await trio.to_thread.run_sync(find_founder, home.path, manifest)
     history = await trio.to_thread.run_sync(OwnHistory, home.path, manifest)
     admission = roster.admissions.get(home.key.address)
@@ -127,6 +141,7 @@ async def ask_for_standing(
             model=history.newest.digest.hex(),
             merges=history.newest.merges,
             roster=[entry.to_json() for entry in roster.entries.values() if entry.fact == admission],
+            release=release,
         )
     )
     try:
@@ -149,8 +164,7 @@ async def ask_for_standing(
         )
     if response.experiment:
         raise FounderRunsOtherExperiment(response.experiment, response.roster, bytes.fromhex(response.contract))
-    invitation = next(map(Invitation.from_json, response.invitations), None)
-    return standing, None if invitation is None or invitation.invite.stake else invitation
+    return standing, response
 
 
 async def watch_standing(

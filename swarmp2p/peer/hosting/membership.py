@@ -23,7 +23,13 @@ from swarmp2p.peer.files.good_model import read_good_model
 from swarmp2p.peer.hosting.approval import Approve, read_approved_rounds, review_further_rounds
 from swarmp2p.peer.hosting.deletion import execute_deletions, record_deletions
 from swarmp2p.peer.hosting.following import FOUNDER_START_TIMEOUT, Follower
-from swarmp2p.peer.hosting.founder_contact import FIRST_INQUIRY_DELAY, FounderOutdated, watch_standing
+from swarmp2p.peer.hosting.founder_contact import (
+    FIRST_INQUIRY_DELAY,
+    FounderOutdated,
+    FounderRunsOtherExperiment,
+    ask_for_release,
+    watch_standing,
+)
 from swarmp2p.peer.hosting.founder_duties import FounderDuties, keep_members_recorded
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.kept_models import GoodModelCollector, keep_releases
@@ -63,6 +69,7 @@ class Membership:
         self._follower: Follower | None = None
         self._has_waited_for_roster = False
         ctx.experiment.follows_orders = follows_orders
+        ctx.experiment.look_up_release = self._look_up_release
         if follows_orders and (good := read_good_model(ctx.site.home.path, ctx.manifest.contract)) is not None:
             ctx.experiment.good_model = good
             ctx.files.good_models[ctx.store.me] = good.digest
@@ -151,6 +158,24 @@ class Membership:
             self._has_waited_for_roster = True
             with trio.move_on_after(timeouts.adapt(STOPPED_SWARM_NEWS_TIMEOUT)):
                 await self.exchange.compared.wait()
+
+    async def _look_up_release(self, name: str) -> bool:
+        """Implement `Experiment.look_up_release`."""
+        ctx, roster = self._ctx, self._ctx.site.roster
+        if len(ctx.manifest.founders) > 1:  # Any of them may have signed last.
+            return False
+        if self._follower is None:
+            await self.exchange.refresh()
+            return True
+        try:
+            entries = await ask_for_release(ctx.site.home, ctx.manifest, roster.current, name)
+            await self.exchange.merge(await trio.to_thread.run_sync(roster.verify, entries))
+        except FounderRunsOtherExperiment:  # This member may be about to follow.
+            return False
+        except (SwarmError, OSError) as error:
+            _log.debug("Could not ask the founder for a release: %s", error)
+            return self.exchange.compared.is_set()
+        return True
 
     def describe_pending_orders(self) -> list[str]:
         """Return a sentence for each of the founder's orders that has not taken effect."""

@@ -48,6 +48,8 @@ class StandingRequest:
     """The number of merges that it knows."""
     roster: list[dict[str, Any]] = field(default_factory=list)
     """Its admission, which a restored founder may lack."""
+    release: str = ""
+    """The name of a release that it does not know, or "release" for any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +61,10 @@ class StandingResponse:
     experiment: str = ""
     """The name of the founder's current experiment, if the member has asked about another one."""
     roster: list[dict[str, Any]] = field(default_factory=list)
-    """The roster's revocations and moves, which come with `experiment`. Such a member has no other link to the founder."""
+    """The roster's revocations and moves, which come with `experiment`. Such a member has no other link to the founder.
+
+    Without `experiment`, they are the entries of the `release` that the member has asked for.
+    """
     contract: str = ""
     """The contract of `experiment`."""
     wants_history: bool = False
@@ -239,6 +244,7 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "seat": _of_type(bool),
     "experiment": _matching(f"({EXPERIMENT_NAME_PATTERN.pattern})?"),
     "proposes": _matching(f"({EXPERIMENT_NAME_PATTERN.pattern})?"),
+    "release": _matching(f"({EXPERIMENT_NAME_PATTERN.pattern})?"),
     "is_proposal": _of_type(bool),
     "salt": _matching("([0-9a-f]{64})?"),
     "roster": lambda value: isinstance(value, list) and all(isinstance(entry, dict) for entry in value),

@@ -52,7 +52,7 @@ SAVE_RETRY_DELAY = 30.0
 CHECK_INTERVAL = 3600.0
 """The longest time in seconds between two checks of the saved models, which other programs read."""
 UNKNOWN_RELEASE_TIMEOUT = 10.0
-"""Seconds for which a call waits for a release's name to reach this member, before it takes the name for a mistake."""
+"""Seconds for which a call waits for an unknown name, unless the founder says that it has no such release."""
 
 
 class ModelVersion(NamedTuple):
@@ -119,9 +119,13 @@ class MergedModels:
             raise unknown_model_error(which)
 
     async def wait_for_name(self, which: str | None) -> None:
-        """Give a release that the founder has just made the time to reach this member."""
+        """Find out whether an unknown name is that of a release which has yet to reach this member."""
         self.require_valid_choice(which)
+        if which is None or self.find(which) is not None:
+            return
         with trio.move_on_after(timeouts.adapt(UNKNOWN_RELEASE_TIMEOUT)):
+            if (look_up := self._ctx.experiment.look_up_release) is not None and await look_up(which):
+                return
             while self.find(which) is None:
                 await self.next_change_event().wait()
 

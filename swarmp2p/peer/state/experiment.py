@@ -1,5 +1,6 @@
 """The state that lives as long as a training, which may continue in several contracts."""
 
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 from swarmp2p.control.terms.roster_facts import Origin, Release
@@ -41,6 +42,8 @@ class Experiment:
         """The cause and the remedy if the founder runs another experiment, which this member has not followed."""
         self.follows_orders = False
         """Whether the founder can order a rollback or a release."""
+        self.look_up_release: Callable[[str], Awaitable[bool]] | None = None
+        """Adds the founder's release with a name to the roster. It returns False if one may still arrive later."""
         self.good_model: LastGoodModel | None = None
         """The model that this member has kept, while the swarm's best one has collapsed on its data."""
 

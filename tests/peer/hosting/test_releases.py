@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import math
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -10,8 +11,11 @@ import pytest
 from interop.support.cli_runner import run_in_process, wait_until
 from interop.support.counting_learner import CountingLearner
 from swarmp2p import ConfigError, ContentUnavailable, FounderHome, SwarmError, load_merged_model, load_weights
+from swarmp2p.core.errors import BallotRefused
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.ml.merge.tensors import write_weights
+from swarmp2p.peer.hosting import ending
+from swarmp2p.peer.record import merged_models
 from tests.peer.guest_support import real_peers
 from tests.peer.hosting.homes import Homes
 from tests.peer.hosting.test_cofounders import found, wait_for_decision
@@ -28,13 +32,17 @@ def count_of(model):
     return round(model.weights["rounds"][0])
 
 
-def test_a_release_outlasts_the_rounds_and_a_rollback_returns_to_it(tmp_path):
-    learners = [CountingLearner(site, limit=2, best=99) for site in (1, 2)]
+def test_a_release_outlasts_the_rounds_and_a_rollback_returns_to_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(merged_models, "UNKNOWN_RELEASE_TIMEOUT", math.inf)
+    learners = [CountingLearner(site, limit=1, best=99) for site in (1, 2)]
     with Homes(tmp_path) as homes:
         founder = homes.create(learners[0], members=2, rounds=None, sync_interval=1)
         with pytest.raises(ContentUnavailable, match="no latest model"):
             founder.release("untrained")
         south = homes.join("south", learners[1], founder.ticket("south"), max_storage_mb=1)
+        homes.wait_for(1, "founder", "south")
+        discarded = hash_file(south.export(tmp_path / "first.safetensors")).digest
+        allow_rounds(learners, 2)
         homes.wait_for(2, "founder", "south")
         tested = next(founder.models())
         allow_rounds(learners, 5)
@@ -59,8 +67,16 @@ def test_a_release_outlasts_the_rounds_and_a_rollback_returns_to_it(tmp_path):
         with pytest.raises(ContentUnavailable, match="No member has kept"):
             founder.roll_back("good")
         assert founder.orders() == []
+        for peer in (founder, south):
+            with pytest.raises(ConfigError, match=r"no such model or release.*v1"):
+                next(peer.models("v7"))
+        wait_until(lambda: not any(tmp_path.glob(f"*/content/objects/{discarded.hex()}")))
+        with pytest.raises(BallotRefused, match="round 1, because its model is not stored"):
+            run_in_process(tmp_path, "vote", "rollback", 1, "--home", "south")
+        assert not south.proposals()
 
         assert "The release v2 is" in run_in_process(tmp_path, "fleet", "--home", "founder", "--release", "v2")
+        assert count_of(next(south.models("v2"))) == 5
         assert (next(followed).release, [each.name for each in south.releases()]) == ("v2", ["v1", "v2"])
         latest = load_merged_model(tmp_path / "south")
         assert (latest.cid, latest.round, latest.training_round, latest.release) == (south.head, 5, 5, None)
@@ -128,7 +144,8 @@ class Site:
         self.values = np.array(weights["values"])
 
 
-def test_after_a_revocation_one_rollback_removes_what_wrong_labels_have_taught(tmp_path, caplog):
+def test_after_a_revocation_one_rollback_removes_what_wrong_labels_have_taught(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(ending, "PAUSE_DELIVERY_TIMEOUT", math.inf)  # The revoked member never learns of the pause.
     sites = {"south": Site(0, 100), "west": Site(1, 100), "east": Site(2, 800, goes_wrong=True)}
     initial = tmp_path / "initial.safetensors"
     write_weights(sites["south"].get_weights(), initial)
@@ -155,6 +172,7 @@ def test_after_a_revocation_one_rollback_removes_what_wrong_labels_have_taught(t
         founder.revoke("east")
         assert founder.roll_back().description == "return to the last good model, of round 6"
         wait_until(lambda: learned_wrongly("best") == learned_wrongly("latest") == 0)
+        assert [order.state for order in founder.orders()] == ["done", "done"]
         assert load_merged_model(tmp_path / "south", "best").training_round == GOOD_ROUNDS
         sites["south"].limit = sites["west"].limit = GOOD_ROUNDS + 1
         wait_until(lambda: round(load_weights(tmp_path / "south", "latest")["values"].sum()) == GOOD_ROUNDS + 1)
