@@ -8,7 +8,7 @@ was damaged gets an empty one, and signs nothing in the round that is being merg
 """
 
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from swarmp2p.common.files import SqliteStoreBase
 from swarmp2p.core.errors import Contradiction
 from swarmp2p.core.local_state import ModelValidationReport, PublishedModelUpdate
 from swarmp2p.core.messages import Attestation, Claim, Objection, RoundMessage
-from swarmp2p.core.types import Digest, UpdateObjectionReason, ValidationReportFlag
+from swarmp2p.core.types import Address, Digest, UpdateObjectionReason, ValidationReportFlag
 
 _SQL_SCHEMA = """
 CREATE TABLE IF NOT EXISTS signed (
@@ -36,6 +36,8 @@ CREATE TABLE IF NOT EXISTS sent (
 _MARK_AS_REPLACEMENT_SQL = "INSERT OR IGNORE INTO own VALUES ('replacement', x'', x'', 0, 0);"
 _RETAINED_FILE_DB_KEY_PREFIX = "file "
 """The prefix of the names of rows in the table `own` that record a retained file."""
+_CONTRACT_DB_KEY_PREFIX = "contract "
+"""The prefix of the names of rows in the table `own` that record a swarm's contract."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,8 +194,20 @@ class CrashRecoveryJournal(SqliteStoreBase):
                 for row in self._db.execute(query, (f"{_RETAINED_FILE_DB_KEY_PREFIX}%", f"%{self._swarm_suffix}"))
             }
 
+    def record_contract(self, salt: bytes, contract: Address) -> None:
+        """Record the address of a swarm for `find_swarms`. Before its first run, its manifest's digest is the `salt`."""
+        with self._transaction() as db:
+            name = _CONTRACT_DB_KEY_PREFIX + salt.hex()
+            db.execute("INSERT OR REPLACE INTO own VALUES (?, ?, ?, 0, 0)", (name, contract, salt))
+
+    def find_swarms(self, contracts: Collection[Address]) -> set[bytes]:
+        """Return the salts that `record_contract` has stored for these contracts."""
+        with self._mutex:
+            rows = self._db.execute("SELECT digest, base FROM own WHERE name LIKE ?", (f"{_CONTRACT_DB_KEY_PREFIX}%",))
+            return {salt for contract, salt in rows if contract in contracts}
+
     def forget_swarm(self, salt: bytes) -> None:
-        """Delete a swarm's update and report, and no longer retain its files."""
+        """Delete a swarm's update, report and address, and no longer retain its files."""
         with self._transaction(flush=True) as db:
             db.execute("DELETE FROM own WHERE name LIKE ?", (f"%{_make_per_swarm_db_key_suffix(salt)}",))
 

@@ -1,5 +1,6 @@
 """The options of `swarmp2p fleet` that give an order and report its effect, or list the members."""
 
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -45,6 +46,8 @@ from swarmp2p.peer.hosting.outdated_founder import (
 
 CONFIRMATION_TIMEOUT = 120.0
 """Seconds for which the command waits for the devices. The order stands afterward too."""
+PROGRESS_DELAY = 2.0
+"""Seconds without a further confirmation after which the command reports the progress of a deletion."""
 _POLL_INTERVAL = 0.5
 
 
@@ -246,8 +249,10 @@ class FleetOrders:
         if request != OrderRequest(replace=request.replace):
             advice = " Start any that exited when the swarm stopped." if request.action == CONTINUE else ""
             self._report(f"Waiting for the devices.{advice}")
+        progress = _DeletionProgress(self._report)
         with trio.move_on_after(CONFIRMATION_TIMEOUT):
-            while any(order.waits_for for order in self._find_open_orders(request, view)):
+            while pending := [order for order in self._find_open_orders(request, view) if order.waits_for]:
+                progress.update(pending)
                 view = await contract.wait_for_change(view, _POLL_INTERVAL)
         if request.delete_experiment is not None:
             deletion = find_order(self._list_orders(view), "delete", request.delete_experiment)
@@ -271,6 +276,24 @@ class FleetOrders:
         actions = {request.action, RETURN} if request.action in (ROLLBACK, CONTINUE) else {request.action}
         given += [order for order in orders if order.action in actions][-1:]
         return [order for order in given if order.state != "done"]
+
+
+class _DeletionProgress:
+    """A report of who has confirmed a deletion and who is missing, whenever that has stayed the same for a moment."""
+
+    def __init__(self, report: Callable[[str], object]) -> None:
+        self._report = report
+        self._order: Order | None = None
+        self._report_at = math.inf
+
+    def update(self, pending: Sequence[Order]) -> None:
+        order = next((each for each in pending if each.action == "delete"), None)
+        if order != self._order:
+            self._order = order
+            self._report_at = trio.current_time() + PROGRESS_DELAY
+        elif order is not None and trio.current_time() >= self._report_at:
+            self._report_at = math.inf
+            self._report(f"{order} A device that is off deletes it when it returns, even if you stop this command.")
 
 
 def _format_members(members: Sequence[MemberInfo], summary: TrainingSummary) -> Iterator[str]:

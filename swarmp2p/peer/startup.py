@@ -571,6 +571,7 @@ async def restore_local_state(context: Context) -> None:
 
     def read() -> None:
         journal.open_swarm(context.view.salt)
+        journal.record_contract(context.view.salt, context.manifest.contract)
         context.files.leftovers = frozenset(content.digests())
         journal.sit_out_if_lost(context.view.round - int(context.view.phase is not Phase.MERGING))
         CompressionResidualStore(context.site.home.path).set_aside_if_damaged()

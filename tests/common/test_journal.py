@@ -175,6 +175,19 @@ def test_retained_files_of_other_swarms_are_tracked(tmp_path: Path) -> None:
     journal.close()
 
 
+def test_a_swarm_is_found_by_its_contract_until_it_is_forgotten(tmp_path: Path) -> None:
+    journal = CrashRecoveryJournal(tmp_path / "journal.sqlite")
+    for number, file in ((b"\1", A), (b"\2", B)):
+        journal.open_swarm(number * 32)
+        journal.record_contract(number * 32, number * 20)
+        journal.set_retained_files([file])
+    (salt,) = journal.find_swarms([b"\1" * 20, b"\3" * 20])
+    journal.forget_swarm(salt)
+    assert journal.retained_files() == {B}
+    assert journal.find_swarms([b"\1" * 20, b"\2" * 20]) == {b"\2" * 32}
+    journal.close()
+
+
 def test_sqlite_full_is_converted_to_a_quota_error() -> None:
     full = sqlite3.OperationalError("database or disk is full")
     assert sqlite_disk_full_to_quota_error("journal.sqlite", full) is None

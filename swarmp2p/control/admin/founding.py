@@ -300,6 +300,7 @@ async def deploy_swarm(
                 await TreasuryContractClient(rpc, manifest.rewards.treasury, home.key.secret, journal).bind(
                     swarm.address
                 )
+            await trio.to_thread.run_sync(home.journal.record_contract, manifest.digest, swarm.address)
             await trio.to_thread.run_sync(
                 store_initial_model_and_terms_file, home, draft, manifest.digest, model, content
             )

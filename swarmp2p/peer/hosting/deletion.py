@@ -1,11 +1,12 @@
 """How a member executes the founder's order to delete an experiment.
 
 1. `delete_home_files` releases what the journal and the IPFS records retain for its swarms, and deletes their files. The
-   local record goes last, because it has the salt by which the first two know a swarm. Every start repeats this step, so
-   it survives a crash, and a home from a backup forgets too.
+   journal's entries and the local record go last, because either one has the salt by which the other files know a swarm.
+   Every start repeats this step, so it survives a crash, and a home from a backup forgets too.
 2. The garbage collector deletes the models and updates that nothing needs any more, and the store unpins them.
 3. The member tells the founder in its notice, and the founder signs a receipt.
 
+A running member first lets the downloads of the experiment's releases end, so that none arrives after the second step.
 A member that is still in the deleted experiment has no other one to run. It keeps the manifest, to find the founder.
 """
 
@@ -34,7 +35,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import DeletionReceipt, Release
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.core.types import Address
+from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.content.published_files import disown_files, has_files_to_withdraw
 from swarmp2p.peer.context import Context
@@ -54,17 +55,15 @@ _FILES_OF_A_LINE = ("trained-*", "residual*", f"{LINE_FILE}*")
 
 
 def delete_home_files(home: Home, roster: Roster, current: Address, *, is_training: bool = False) -> bool:
-    """Do the first step for all deleted experiments, and return whether the home still had a record of any. This blocks.
+    """Do the first step for all deleted experiments, and return whether the home still knew any. This blocks.
 
     `current` is the home's present swarm. While it `is_training`, the round replaces the files of the last line itself.
     """
     path = home.path
     contracts = roster.deleted
-    salts = [salt for contract in contracts if (salt := read_record_salt(path, contract)) is not None]
-    releases = (*roster.all_releases.values(), *roster.proposed(Release))
-    models = {bytes.fromhex(each.digest) for each in releases if each.contract in contracts} - roster.released_models
-    for salt in salts:
-        home.journal.forget_swarm(salt)
+    salts = home.journal.find_swarms(contracts)  # A member may have left a swarm before it recorded anything.
+    salts |= {salt for contract in contracts if (salt := read_record_salt(path, contract)) is not None}
+    models = _list_deleted_releases(roster)
     disown_files(home.content, [salt.hex() for salt in salts], models)
     write_release_index(path, roster.releases.values())
 
@@ -82,10 +81,18 @@ def delete_home_files(home: Home, roster: Roster, current: Address, *, is_traini
         doomed.append(shared_evaluations_folder(path, contract))
         for folder in (personal, personal / "scored", path / SCAN_CHECKPOINTS_FOLDER):
             doomed += folder.glob(f"{contract.hex()}*")
-    doomed += [file for contract in contracts for file in path.glob(f"{RECORD_FOLDER}/{contract.hex()}*")]
     for each in doomed:
         _remove(each)
+    for salt in salts:
+        home.journal.forget_swarm(salt)
+    for record in [file for contract in contracts for file in path.glob(f"{RECORD_FOLDER}/{contract.hex()}*")]:
+        _remove(record)
     return bool(salts)
+
+
+def _list_deleted_releases(roster: Roster) -> set[Digest]:
+    releases = (*roster.all_releases.values(), *roster.proposed(Release))
+    return {bytes.fromhex(each.digest) for each in releases if each.contract in roster.deleted} - roster.released_models
 
 
 def _find_swarm_of(folder: Path) -> Address | None:
@@ -146,6 +153,7 @@ async def execute_deletions(ctx: Context, notices: MemberNotices, *, can_restart
                 raise Restart
         elif due := {deletion.id for deletion in roster.deletions} - executed:
             try:
+                await ctx.stored_models.wait_until_received(_list_deleted_releases(roster))
                 delete = partial(delete_home_files, home, roster, ctx.manifest.contract, is_training=ctx.site.trains)
                 had_files = await trio.to_thread.run_sync(delete)
                 if had_files or roster.unconfirmed_deletions(me):

@@ -67,20 +67,19 @@ async def _keep_release(ctx: Context, release: Release) -> None:
         store_release_file(home, digest, ctx.content.path(digest))
         with suppress(SwarmError):  # The store flushes a merged model only after the last round.
             ctx.content.flush(digest)
-        if not is_wanted():  # Its experiment has been deleted in the meantime.
-            path.unlink(missing_ok=True)
 
     while is_wanted():
         try:
-            if not await ctx.stored_models.has(digest):
-                await trio.to_thread.run_sync(restore_from_home)
-            founder = ctx.site.roster.founder
-            prefer = [] if founder == ctx.store.me else [founder]
-            if await ctx.stored_models.wait_for(
-                digest, is_wanted, is_over=lambda: False, size=release.size, prefer=prefer
-            ):
-                await trio.to_thread.run_sync(store)
-                ctx.notify_change()
+            with ctx.stored_models.receiving(digest):
+                if not await ctx.stored_models.has(digest):
+                    await trio.to_thread.run_sync(restore_from_home)
+                founder = ctx.site.roster.founder
+                prefer = [] if founder == ctx.store.me else [founder]
+                if await ctx.stored_models.wait_for(
+                    digest, is_wanted, is_over=lambda: False, size=release.size, prefer=prefer
+                ):
+                    await trio.to_thread.run_sync(store)
+                    ctx.notify_change()
         except (SwarmError, OSError) as error:
             _log.warning("Could not store the release %s: %s (retrying)", release.name, error)
             await trio.sleep(RETRY_DELAY)

@@ -108,7 +108,6 @@ class ContentGarbageCollector:
         ctx = self._ctx
         head = ctx.view.head if ctx.view.head in ctx.store.held else None
         ancestors = await self._needed_ancestors()
-        doomed = ctx.files.doomed
 
         def collect() -> tuple[set[Digest], set[Digest]]:
             journal, wanted = ctx.site.home.journal, {*action.digests, *ancestors, *self._extra_digests()}
@@ -130,6 +129,7 @@ class ContentGarbageCollector:
             return wanted, unwanted
 
         async with ctx.files.own_update_lock:
+            doomed = ctx.files.doomed
             self._wanted, self._unwanted = await ctx.run_in_thread(collect)
         ctx.files.doomed -= doomed
         if head is not None:

@@ -15,8 +15,9 @@ Any number of calls may ask for the same model at once, and each chunk is still 
 """
 
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import trio
@@ -56,6 +57,8 @@ class StoredModels:
         self._fetcher = fetcher
         self._missing_since: dict[Digest, float] = {}
         """The time of each model's first failed download. Callers share it, so that their timeouts do not add up."""
+        self._arriving = Counter[Digest]()
+        self._has_arrived = trio.Event()
         self.first_model_file: Path | None = None
         """A copy of the founder's first model outside the content store, from which the genesis can be restored."""
 
@@ -94,15 +97,32 @@ class StoredModels:
         delta_base: DeltaEncodingBaseFile | None = None,
     ) -> None:
         """Ask the members once for a model, unless it is stored. See `Fetcher.fetch_file` for `delta_base` and errors."""
-        if not await self.has(model):
-            try:
-                await self._fetcher.fetch_file(
-                    model, size or self._peer.config.size, prefer=prefer, delta_base=delta_base
-                )
-            except ContentUnavailable:
-                self._record_failure(model)
-                raise
+        with self.receiving(model):
+            if not await self.has(model):
+                try:
+                    await self._fetcher.fetch_file(
+                        model, size or self._peer.config.size, prefer=prefer, delta_base=delta_base
+                    )
+                except ContentUnavailable:
+                    self._record_failure(model)
+                    raise
         self._missing_since.pop(model, None)
+
+    @contextmanager
+    def receiving(self, model: Digest) -> Iterator[None]:
+        """Mark a block that may write a model's files, so that a deletion waits for it."""
+        self._arriving[model] += 1
+        try:
+            yield
+        finally:
+            self._arriving -= Counter([model])
+            self._has_arrived.set()
+            self._has_arrived = trio.Event()
+
+    async def wait_until_received(self, models: Collection[Digest]) -> None:
+        """Wait until no block that is `receiving` one of these models runs."""
+        while not self._arriving.keys().isdisjoint(models):
+            await self._has_arrived.wait()
 
     async def try_to_fetch(self, model: Digest, *, size: int | None = None, prefer: Sequence[Address] = ()) -> bool:
         """Return whether a model is stored, after asking the members. A peer that has just started waits for one."""

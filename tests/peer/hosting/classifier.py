@@ -34,14 +34,13 @@ class Classifier(NumpyLearner):
         weights = {"weight": np.zeros((8, len(classes)), np.float32), "bias": np.zeros(len(classes), np.float32)}
         if has_hidden:
             weights["hidden"] = np.zeros((8, 8), np.float32)
-        self.rate = 1.0
         super().__init__(weights, self._descend, evaluate=self._score, weight=_ROWS, classes=classes)
 
     def _descend(self, weights):
         error = np.exp(compute_logits(weights, self.rows))
         error /= error.sum(1, keepdims=True)
         error[np.arange(_ROWS), self.labels] -= 1
-        error *= self.rate / _ROWS
+        error /= _ROWS
         features = self.rows @ weights.get("hidden", np.eye(8))
         if "hidden" in weights:
             weights["hidden"] -= self.rows.T @ error @ weights["weight"].T

@@ -1,5 +1,8 @@
 """A rollout of a model with more classes or layers, and the deletion of the experiment before it."""
 
+import logging
+import shutil
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -8,7 +11,8 @@ import trio
 from interop.support.cli_runner import run_in_process, wait_until
 from interop.support.leftovers import find_traces, list_traces
 from swarmp2p import ConfigError, SchemaMismatch, SwarmPeer, load_merged_model, load_weights
-from swarmp2p.peer.hosting import following
+from swarmp2p.fleet import orders
+from swarmp2p.peer.hosting import following, kept_models
 from tests.peer.guest_support import real_peers
 from tests.peer.hosting.classifier import Classifier, measure_accuracy
 from tests.peer.hosting.homes import Homes
@@ -53,9 +57,9 @@ def test_members_follow_a_grown_model_once_their_learners_fit(tmp_path, caplog):
         with pytest.raises(SchemaMismatch, match="missing fee, pin, rate"):
             homes.join("east", Classifier(OLD[:2], 2))
         east = homes.join("east", Classifier(NEW, 2))
-        east.wait_for_round(1)
+        founder.wait_for_round(1)
         assert next(east.models("release")).cid == first.cid
-        founder.release("v2")
+        founder.release("v2", next(founder.models()).cid)
         assert measure_accuracy(next(east.models("v2")), NEW) == 1
         with pytest.raises(ConfigError, match='start_from="more:v1"'):
             founder.roll_back("v1")
@@ -68,6 +72,22 @@ def test_members_follow_a_grown_model_once_their_learners_fit(tmp_path, caplog):
             founder.release("v1")
 
 
+class StalledClassifier(Classifier):
+    """A network with a new layer, which learns nothing in its first steps, and then waits until it `may_learn`."""
+
+    def __init__(self, classes, idle_steps):
+        super().__init__(classes, has_hidden=True)
+        self.idle_steps = idle_steps
+        self.may_learn = threading.Event()
+
+    def _descend(self, weights):
+        if self.idle_steps:
+            self.idle_steps -= 1
+        else:
+            self.may_learn.wait()
+            super()._descend(weights)
+
+
 def test_a_service_keeps_its_model_until_one_with_new_layers_has_caught_up(tmp_path):
     with Homes(tmp_path) as homes:
         founder = homes.create(Classifier(OLD), members=1, rounds=20, sync_interval=1)
@@ -75,27 +95,72 @@ def test_a_service_keeps_its_model_until_one_with_new_layers_has_caught_up(tmp_p
         good = founder.release("v1")
         founder.close()
 
-        learner = Classifier(OLD, has_hidden=True)
-        learner.rate = 0
+        learner = StalledClassifier(OLD, idle_steps=SETTINGS["sync_interval"])
         founder = homes.create(learner, experiment="deep", start_from="default:v1", **SETTINGS)
+        homes.callback(learner.may_learn.set)
         founder.wait_for_round(0)
         assert measure_accuracy(next(founder.models("latest")), OLD) < 0.5
         for which in (None, "best"):
             assert "hidden" not in load_weights(tmp_path / "founder", which)
         assert load_merged_model(tmp_path / "founder").cid == good.cid
-        learner.rate = 1
+        learner.may_learn.set()
         handed = next(founder.models())
         assert ("hidden" in handed.weights, measure_accuracy(handed, OLD) >= 0.95) == (True, True)
         assert handed.round < 10  # Its score has decided, and not the number of rounds.
         assert "hidden" in load_weights(tmp_path / "founder")
 
 
-async def run_until_cancelled(home, learner):
-    async with SwarmPeer.join(home=home, learner=learner, listen="127.0.0.1:0"):
-        await trio.sleep_forever()
+async def join_until_warned(home, learner, warning):
+    scope, token = trio.CancelScope(), trio.lowlevel.current_trio_token()
+
+    def cancel_on_warning(record):
+        if warning in record.getMessage():
+            token.run_sync_soon(scope.cancel)
+        return True
+
+    logger = logging.getLogger(following.__name__)
+    logger.addFilter(cancel_on_warning)
+    try:
+        with scope:
+            async with SwarmPeer.join(home=home, learner=learner, listen="127.0.0.1:0"):
+                await trio.sleep_forever()
+    finally:
+        logger.removeFilter(cancel_on_warning)
 
 
-def test_no_home_keeps_a_file_of_a_deleted_experiment_even_if_it_was_off(tmp_path, caplog):
+async def delete_until_reported(home, experiment, text):
+    """Run `swarmp2p fleet --delete-experiment`, interrupt it at the first line with `text`, and return that line."""
+    lines = []
+
+    def report(line):
+        if text in line:
+            lines.append(line)
+            scope.cancel()
+
+    with trio.CancelScope() as scope:
+        fleet = orders.FleetOrders(home / "swarm.toml", home, report)
+        await fleet.give(orders.OrderRequest(delete_experiment=experiment))
+    return lines[0]
+
+
+def hold_back_release(monkeypatch, slow_home):
+    """Let one home finish storing a release only on demand. Return the events for its start, and for its end."""
+    has_started, may_finish = threading.Event(), threading.Event()
+    store = kept_models.store_release_file
+
+    def store_slowly(home, digest, source):
+        if home == slow_home:
+            source = shutil.copyfile(source, home.with_suffix(".download"))
+            has_started.set()
+            may_finish.wait()
+        store(home, digest, source)
+
+    monkeypatch.setattr(kept_models, "store_release_file", store_slowly)
+    return has_started, may_finish
+
+
+def test_no_home_keeps_a_file_of_a_deleted_experiment_even_if_it_was_off(tmp_path, monkeypatch):
+    monkeypatch.setattr(orders, "PROGRESS_DELAY", 0)
     names = ("founder", "south", "east")
     with Homes(tmp_path) as homes:
         founder = homes.create(Classifier(OLD), members=3, **SETTINGS)
@@ -107,29 +172,34 @@ def test_no_home_keeps_a_file_of_a_deleted_experiment_even_if_it_was_off(tmp_pat
             founder.delete_experiment("default")
         east.close()
         founder.roll_back("v1")  # The experiment now has two parts, and east knows only the first.
-        wait_until(lambda: [order.state for order in south.orders()] == ["done"] and south.status().merged_rounds > 2)
+        wait_until((tmp_path / "south/experiments/default.1").exists)
+        south.wait_for_round(south.status().round)
+        south.close()
         founder.close()
+        for record in (tmp_path / "south/record").iterdir():  # A member can leave a swarm before it has recorded any.
+            record.unlink()
         traces = list_traces(tmp_path / name for name in names)
         assert all(find_traces(tmp_path / name, traces) for name in names)
 
         founder = homes.create(Classifier(OLD[::-1], 5), experiment="clean", members=2, **SETTINGS)
         with pytest.raises(ConfigError, match="earlier experiments are: default"):
             founder.delete_experiment("typo")
-        south.close()
-        homes.join("south", Classifier(OLD[::-1], 6), experiment="clean").wait_for_round(0)
+        is_storing, may_finish = hold_back_release(monkeypatch, tmp_path / "south")
+        south = homes.join("south", Classifier(OLD[::-1], 6), experiment="clean")
+        homes.callback(may_finish.set)
+        is_storing.wait()
         founder.delete_experiment("default")
-        wait_until(lambda: founder.orders()[-1].confirmed_by == ("founder", "south"))
-        assert founder.orders()[-1].waits_for == "east to confirm"
+        wait_until(lambda: south.orders() and "founder" in south.orders()[-1].confirmed_by)
+        assert founder.orders()[-1].waits_for == "east, south to confirm"
+        may_finish.set()
+        assert trio.run(delete_until_reported, tmp_path / "founder", "default", "founder, south") == (
+            "The order to delete the experiment 'default' waits for east to confirm. Confirmed by: founder, south. "
+            "A device that is off deletes it when it returns, even if you stop this command."
+        )
+        assert find_traces(tmp_path / "south", traces) == []
 
-        async def start_with_old_code():
-            """It cannot follow, but it forgets."""
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(run_until_cancelled, tmp_path / "east", Classifier(OLD))
-                while "and so has this member" not in caplog.text:
-                    await trio.sleep(0.1)
-                nursery.cancel_scope.cancel()
-
-        trio.run(start_with_old_code)
+        # With its old code, east cannot follow, but it forgets.
+        trio.run(join_until_warned, tmp_path / "east", Classifier(OLD), "and so has this member")
         assert find_traces(tmp_path / "east", traces) == []
         homes.join("east", Classifier(OLD[::-1], 7))
         output = run_in_process(tmp_path, "fleet", "--home", "founder", "--delete-experiment", "default")
