@@ -142,136 +142,184 @@ class Office:
             self._client.join()
 
 
-def test_four_offices_serve_through_a_rollout_and_a_rollback_and_then_delete_an_experiment(tmp_path):
-    parts = split_sentences()
-    classes = sorted({*parts["test"][1]})
-    earlier = sorted(
-        {*classes} - {*classes[5 :: len(classes) // NEW_INTENTS]}
-    )  # The new intents sort between the others.
-    assert (len(classes), len(earlier)) == (77, 77 - NEW_INTENTS)
-    arrays = {
-        f"{name}.{kind}": array
-        for name, part in parts.items()
-        for kind, array in zip(("features", "intents"), part, strict=True)
-    }
-    np.savez(tmp_path / "rows.npz", **arrays)
-    started_at = time.monotonic()
+class Company:
+    """The four offices with their data and IPFS node. Each public method is one step of the run, with its checks."""
 
-    def note(text):
-        print(f"{time.monotonic() - started_at:4.0f} s: {text}", flush=True)
+    def __init__(self, stack, folder, kubo):
+        self._folder, self._kubo = folder, kubo
+        self._parts = split_sentences()
+        self._classes = classes = sorted({*self._parts["test"][1]})
+        new = classes[5 :: len(classes) // NEW_INTENTS]  # They sort between the others.
+        self._earlier = sorted({*classes} - {*new})
+        assert (len(classes), len(self._earlier)) == (77, 77 - NEW_INTENTS)
+        self._offices = [Office(stack, folder, name) for name in OFFICES]
+        self._north, self._south, self._east, self._west = self._offices
+        self._released, self._contents = {}, {}
+        self._traces = set()
+        """The contracts and the files of the first experiment."""
+        self._started_at = time.monotonic()
 
-    def score(predicted, part):
+    def _note(self, text):
+        print(f"{time.monotonic() - self._started_at:4.0f} s: {text}", flush=True)
+
+    def _score(self, predicted, part):
         """Return the accuracy on the earlier and on the new intents."""
-        is_right, is_earlier = predicted == parts[part][1], np.isin(parts[part][1], earlier)
+        intents = self._parts[part][1]
+        is_right, is_earlier = predicted == intents, np.isin(intents, self._earlier)
         return is_right[is_earlier].mean(), is_right[~is_earlier].mean()
 
-    def shadow_test(model):
-        return score(predict(model, parts["shadow"][0]), "shadow")
+    def _shadow_test(self, model):
+        return self._score(predict(model, self._parts["shadow"][0]), "shadow")
 
-    def wait_for_latest(condition):
+    def _test_earlier_intents(self, model):
+        return self._shadow_test(model)[0]
+
+    def _wait_for_latest(self, condition):
         def find():
             with suppress(SwarmError):
-                return model if condition(model := load_merged_model(tmp_path / "north", "latest")) else None
+                return model if condition(model := load_merged_model(self._folder / "north", "latest")) else None
 
-        return wait_until(find, lambda: "\n".join(office.log for office in offices), interval=1)
+        return wait_until(find, lambda: "\n".join(office.log for office in self._offices), interval=1)
 
-    def fleet(*words):
-        return run_in_process(tmp_path, "fleet", "--home", "north", *words)
+    def _fleet(self, *words):
+        return run_in_process(self._folder, "fleet", "--home", "north", *words).strip()
 
-    def release(name):
-        fleet("--release", name)
-        released[name] = model = load_merged_model(tmp_path / "north", name)
-        contents[name] = wait_until(
-            lambda: str(model.cid) in kubo("pin", "ls") and kubo.raw("cat", str(model.cid)), interval=1
-        )
-        for office in offices:
+    def _release(self, name):
+        self._fleet("--release", name)
+        self._released[name] = model = load_merged_model(self._folder / "north", name)
+        kubo, cid = self._kubo, str(model.cid)
+        self._contents[name] = wait_until(lambda: cid in kubo("pin", "ls") and kubo.raw("cat", cid), interval=1)
+        for office in self._offices:
             office.until(f"Serving {name}")
-        note(f"released {name} from round {model.training_round}")
-        return model
+        self._note(f"released {name} from round {model.training_round}")
 
-    released, contents = {}, {}
-    with kubo_node(tmp_path / "ipfs") as kubo, ExitStack() as stack:
+    def start_with_the_earlier_intents(self):
+        arrays = {
+            f"{name}.{kind}": array
+            for name, part in self._parts.items()
+            for kind, array in zip(("features", "intents"), part, strict=True)
+        }
+        np.savez(self._folder / "rows.npz", **arrays)
         create = {"members": 4, "rounds": None, "every": 2, "sync_interval": 40, "metric": "accuracy", "public": True}
-        create |= {"listen": f"127.0.0.1:{free_ports(1)[0]}", "ipfs": kubo.api}
-        (tmp_path / "settings.json").write_text(json.dumps({"classes": {"1": earlier, "2": classes}, "create": create}))
-        north, south, east, west = offices = [Office(stack, tmp_path, name) for name in OFFICES]
-        north.start("1")
-        north.until("Training")
-        fleet(*OFFICES[1:])
-        for office in offices[1:]:
+        create |= {"listen": f"127.0.0.1:{free_ports(1)[0]}", "ipfs": self._kubo.api}
+        settings = {"classes": {"1": self._earlier, "2": self._classes}, "create": create}
+        (self._folder / "settings.json").write_text(json.dumps(settings))
+        self._north.start("1")
+        self._north.until("Training")
+        self._fleet(*OFFICES[1:])
+        for office in self._offices[1:]:
             office.start("1")
-        wait_for_latest(lambda model: model.training_round >= FIRST_ROUNDS)
-        first = release("v1")
-        for office in offices:
+
+    def release_and_serve_the_first_model(self):
+        self._wait_for_latest(lambda model: model.training_round >= FIRST_ROUNDS)
+        self._release("v1")
+        for office in self._offices:
             office.start_asking()
 
-        traces = set()
-        for office in (south, north, east, west):
-            if office is not south:
+    def restart_with_the_new_intents_minutes_apart(self):
+        for office in (self._south, self._north, self._east, self._west):
+            if office is not self._south:
                 time.sleep(SECONDS_BETWEEN_RESTARTS)
-            if office is west:
-                west.until("follows once it is restarted with a learner that fits")
+            if office is self._west:
+                office.until("follows once it is restarted with a learner that fits")
             office.stop()
-            traces |= list_traces([tmp_path / office.name])
+            self._traces |= list_traces([self._folder / office.name])
             office.start("2")
-            note(f"restarted {office.name} with {len(classes)} intents")
-        north.until("These classes start untrained")
+            self._note(f"restarted {office.name} with {len(self._classes)} intents")
+        self._north.until("These classes start untrained")
+
+    def release_the_grown_model_once_it_is_better(self):
+        served = self._test_earlier_intents(self._released["v1"])
 
         def is_better(model):
-            on_earlier, on_new = shadow_test(model)
-            return on_earlier >= shadow_test(first)[0] and on_new >= on_earlier - 0.1
+            on_earlier, on_new = self._shadow_test(model)
+            return on_earlier >= served and on_new >= on_earlier - 0.1
 
-        wait_for_latest(is_better)
-        second = release("v2")
+        self._wait_for_latest(is_better)
+        self._release("v2")
 
-        (tmp_path / "west.poisoned").touch()
-        north.until("The best model is far worse than an earlier one for")
-        ruined = wait_for_latest(lambda model: shadow_test(model)[0] < shadow_test(second)[0] - 0.25)
-        note(f"west has ruined the model of round {ruined.training_round}: {shadow_test(ruined)[0]:.1%}")
-        note(fleet("--revoke", "west").strip())
-        note(fleet("--rollback", "v2").strip())
-        resumed = wait_for_latest(lambda model: shadow_test(model)[0] >= shadow_test(second)[0] - MAX_SERVED_DROP)
-        rounds = {resumed.cid}
-        later = wait_for_latest(lambda model: rounds.add(model.cid) or len(rounds) > 10)
-        note(f"ten rounds later, in round {later.training_round}: {shadow_test(later)[0]:.1%}")
+    def poison_one_office(self):
+        served = self._test_earlier_intents(self._released["v2"])
+        (self._folder / "west.poisoned").touch()
+        self._north.until("The best model is far worse than an earlier one for")
+        ruined = self._wait_for_latest(lambda model: self._test_earlier_intents(model) < served - 0.25)
+        self._note(
+            f"west has ruined the model of round {ruined.training_round}: {self._test_earlier_intents(ruined):.1%}"
+        )
 
+    def revoke_it_go_back_and_train_ten_rounds(self):
+        """Return the last of those rounds."""
+        served = self._test_earlier_intents(self._released["v2"])
+        self._note(self._fleet("--revoke", "west"))
+        self._note(self._fleet("--rollback", "v2"))
+        resumed = self._wait_for_latest(lambda model: self._test_earlier_intents(model) >= served - MAX_SERVED_DROP)
+        seen = {resumed.cid}
+        later = self._wait_for_latest(lambda model: seen.add(model.cid) or len(seen) > 10)
+        self._note(f"ten rounds later, in round {later.training_round}: {self._test_earlier_intents(later):.1%}")
+        return later.training_round
+
+    def check_that_kubo_has_each_release_after_a_restart(self, last_round):
+        north, kubo = self._north, self._kubo
         north.stop()
         kubo.stop()
         kubo.start()
+        times_served = north.log.count("Serving v2")
         north.start("2")
-        north.until("Serving v2", times=north.log.count("Serving v2") + 1)
-        wait_for_latest(lambda model: model.training_round > later.training_round + 2)
+        north.until("Serving v2", times=times_served + 1)
+        self._wait_for_latest(lambda model: model.training_round > last_round + 2)
         kubo("repo", "gc")
-        for name, model in released.items():
-            held = (path.read_bytes() for path in (tmp_path / "south/releases").iterdir())
-            assert kubo.raw("cat", "--offline", str(model.cid)) == contents[name] in held
-        note("after a restart, Kubo returns the bytes of each release")
+        for name, model in self._released.items():
+            held = (path.read_bytes() for path in (self._folder / "south/releases").iterdir())
+            assert kubo.raw("cat", "--offline", str(model.cid)) == self._contents[name] in held
+        self._note("after a restart, Kubo returns the bytes of each release")
 
-        homes = [tmp_path / office.name for office in (north, south, east)]
-        assert all(find_traces(home, traces) for home in homes)
-        east.stop_asking()
-        east.stop()
-        founder = FounderHome(tmp_path / "north")
+    def delete_the_first_experiment_while_an_office_is_off(self):
+        homes = [self._folder / office.name for office in (self._north, self._south, self._east)]
+        assert all(find_traces(home, self._traces) for home in homes)
+        self._east.stop_asking()
+        self._east.stop()
+        founder = FounderHome(self._folder / "north")
         founder.delete_experiment("default")
         wait_until(lambda: any(order.confirmed_by == ("founder", "south") for order in founder.orders()), interval=1)
-        assert find_traces(tmp_path / "east", traces)
-        east.start("2")
-        east.start_asking()
-        note(fleet("--delete-experiment", "default").strip())
-        assert [find_traces(home, traces) for home in homes] == [[], [], []]
-        kubo("repo", "gc")
-        assert (str(first.cid) in kubo("pin", "ls"), kubo.raw("cat", str(second.cid))) == (False, contents["v2"])
-        with pytest.raises(AssertionError, match=r"not found|could not find"):
-            kubo.raw("cat", "--offline", str(first.cid))
+        assert find_traces(self._folder / "east", self._traces)
+        self._east.start("2")
+        self._east.start_asking()
+        self._note(self._fleet("--delete-experiment", "default"))
+        assert [find_traces(home, self._traces) for home in homes] == [[], [], []]
 
-    for office in offices:
-        accuracies = np.array([score(answer["intents"], "test") for answer in office.answers])
-        drop = (np.maximum.accumulate(accuracies[:, 0]) - accuracies[:, 0]).max()
-        note(
-            f"{office.name}: {len(office.answers)} answers, {len(office.failures)} failures, largest drop {drop:.1%}; "
-            f"earlier intents {accuracies[0, 0]:.1%} to {accuracies[-1, 0]:.1%}, new ones {accuracies[-1, 1]:.1%}"
-        )
-        assert office.failures == []
-        assert [*dict.fromkeys(answer["release"] for answer in office.answers)] == ["v1", "v2"]
-        assert drop <= MAX_SERVED_DROP
-        assert "Traceback" not in office.log, office.log
+    def check_that_kubo_has_only_the_second_release(self):
+        kubo = self._kubo
+        first, second = (str(self._released[name].cid) for name in ("v1", "v2"))
+        kubo("repo", "gc")
+        assert first not in kubo("pin", "ls")
+        assert kubo.raw("cat", second) == self._contents["v2"]
+        with pytest.raises(AssertionError, match=r"not found|could not find"):
+            kubo.raw("cat", "--offline", first)
+
+    def check_every_answer(self):
+        for office in self._offices:
+            accuracies = np.array([self._score(answer["intents"], "test") for answer in office.answers])
+            drop = (np.maximum.accumulate(accuracies[:, 0]) - accuracies[:, 0]).max()
+            self._note(
+                f"{office.name}: {len(office.answers)} answers, {len(office.failures)} failures, largest drop {drop:.1%}; "
+                f"earlier intents {accuracies[0, 0]:.1%} to {accuracies[-1, 0]:.1%}, new ones {accuracies[-1, 1]:.1%}"
+            )
+            assert office.failures == []
+            assert [*dict.fromkeys(answer["release"] for answer in office.answers)] == ["v1", "v2"]
+            assert drop <= MAX_SERVED_DROP
+            assert "Traceback" not in office.log, office.log
+
+
+def test_four_offices_serve_through_a_rollout_and_a_rollback_and_then_delete_an_experiment(tmp_path):
+    with kubo_node(tmp_path / "ipfs") as kubo, ExitStack() as stack:
+        company = Company(stack, tmp_path, kubo)
+        company.start_with_the_earlier_intents()
+        company.release_and_serve_the_first_model()
+        company.restart_with_the_new_intents_minutes_apart()
+        company.release_the_grown_model_once_it_is_better()
+        company.poison_one_office()
+        last_round = company.revoke_it_go_back_and_train_ten_rounds()
+        company.check_that_kubo_has_each_release_after_a_restart(last_round)
+        company.delete_the_first_experiment_while_an_office_is_off()
+        company.check_that_kubo_has_only_the_second_release()
+    company.check_every_answer()
