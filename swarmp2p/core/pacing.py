@@ -79,7 +79,9 @@ def _reports_work(view: View, store: LocalState, member: Member, now: float) -> 
     notice = store.wait.notices.get(member.address)
     if notice is None:
         is_silent = view.phase is Phase.STOPPED and now > (store.stop_seen_at or now) + FIRST_NOTICE_TIMEOUT
-        return member.address not in store.offline and not is_silent
+        # With secure aggregation, a member that has finished training never becomes ready.
+        has_finished = view.phase is Phase.COLLECTING and store.finished_rounds.get(member.address) == view.round
+        return member.address not in store.offline and not is_silent and not has_finished
     is_done = notice.phase is WorkPhase.DONE and notice.round == view.round
     is_valid = now < store.wait.received_at[member.address] + notice.lifetime
     return is_valid and not is_done and notice.phase is not WorkPhase.UNAVAILABLE

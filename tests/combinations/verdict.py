@@ -80,10 +80,6 @@ def list_due_warnings(case):
     bad_round = task.ROUNDS_BEFORE_EVENT + 1
     is_due_by_pattern = {
         "budget of frugal|this member has finished training": case.privacy == "short_budget",
-        # With masks it sends no update, and with a deadline the others cannot know that none is coming.
-        "still waiting for 1 of 4 members: frugal": case.privacy == "short_budget"
-        and case.is_masked
-        and case.is_endless,
         f"^Round {bad_round}: .* was scaled down|^Clipped the updates": case.event == "rollback",
         "continues from its best model": case.event == "more_rounds",
     }

@@ -204,3 +204,9 @@ def test_notices_become_rarer_in_long_rounds():
 def test_the_phases_keep_the_numbers_that_released_members_send():
     names = ["DOWNLOADING", "VALIDATING", "TRAINING", "READY", "DONE", "UNAVAILABLE"]
     assert [WorkPhase[name] for name in names] == [0, 1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize(("finished_in", "working"), [(VIEW.round - 1, 0b100), (VIEW.round, 0)])
+def test_a_round_with_a_deadline_does_not_wait_for_a_member_that_has_finished(finished_in, working):
+    store = a_store(max_submission_delay=100, finished_rounds={SLOW.address: finished_in})
+    assert working_members(VIEW, store, 10) == working

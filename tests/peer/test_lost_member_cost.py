@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 import trio
 
+from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.types import iter_bits
+from swarmp2p.peer.learner import PartialTrainingResult
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.virtual_swarm import merges_of
 
@@ -103,3 +105,42 @@ async def test_a_member_that_is_lost_after_joining_costs_one_wait(virtual_time, 
     delay, merges = await lose_a_member(MASKED, has_submitted=True, **loss)
     assert seconds - 1 < delay < seconds + 3
     assert merges == [is_included] * (ROUNDS - 1)
+
+
+class Spent(Walker):
+    """A learner whose privacy budget lasts for one round."""
+
+    is_spent = False
+
+    def train(self, interval):
+        if self.is_spent:
+            return PartialTrainingResult(0)
+        self.is_spent = True
+        return super().train(interval)
+
+
+@pytest.mark.parametrize("rounds", [8, UNLIMITED_ROUNDS], ids=["waiting", "deadline"])
+async def test_a_member_that_has_finished_training_delays_only_a_few_rounds(virtual_time, rounds):
+    learners = {"ann": Walker(0), "bob": Walker(1), "cy": Walker(2), "spent": Spent(3)}
+    options = {"rounds": rounds, "rule": MASKED, "metric": "accuracy"}
+    async with open_memory_swarm(Walker(0).weights, tuple(learners), **options) as swarm:
+        swarm.saves_models = False
+
+        async def train(name):
+            async with swarm.peer(name, learners[name]) as peer:
+                async for _ in peer.rounds():
+                    pass
+
+        with trio.fail_after(3000):
+            async with trio.open_nursery() as nursery:
+                for name in learners:
+                    nursery.start_soon(train, name)
+                started_at, merged_at = trio.current_time(), []
+                for merges in (5, 8):
+                    while swarm.chain.model.merged_rounds < merges:
+                        await swarm.chain.wait_for_block()
+                    merged_at.append(trio.current_time())
+                nursery.cancel_scope.cancel()
+        assert [merge.included.bit_count() for merge in merges_of(swarm)[:8]] == [4, *[3] * 7]
+    assert merged_at[1] - merged_at[0] < GRACE
+    assert merged_at[1] - started_at < 4 * (GRACE + 3)

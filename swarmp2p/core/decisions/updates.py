@@ -113,8 +113,10 @@ def postpone_training(actions: list[Action], view: View, store: LocalState, now:
     """Hold back the training until the swarm's pause is over and it is time to look for new data.
 
     With a pace, waiting for a member costs little, so one that sits out stays ACTIVE and keeps its vote. Without one,
-    it lets itself become IDLE.
+    it lets itself become IDLE. So does a member that has finished training, and therefore joins no masked round.
     """
+    if not store.pace and store.draft is not None and not store.draft.trained:
+        actions = [action for action in actions if not isinstance(action, act.SendReady)]
     if not store.pace and store.sits_out_until is None:
         return actions
     skipped: tuple[type[Action], ...] = (act.TrainOn,) if store.pace else (act.TrainOn, act.SendReady)
