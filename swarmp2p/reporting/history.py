@@ -51,6 +51,8 @@ class RoundRecord:
     finalize: contract_events.FinalizeCall | None = None
     is_over: bool = False
     """Whether the round has ended, because it was merged, another round opened, or the swarm stopped or was rolled back."""
+    began_at: int = 0
+    """The time at which training began. With secure aggregation, that was in an earlier round, which set up the masks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,8 +192,8 @@ class SwarmHistory:
         durations = []
         pause_ends_at = 0
         for record in self.merged_rounds():
-            if record.opened_at and record.sealed_at and record.merged_at:
-                collecting = max(0, record.sealed_at - max(record.opened_at, pause_ends_at))
+            if record.began_at and record.sealed_at and record.merged_at:
+                collecting = max(0, record.sealed_at - max(record.began_at, pause_ends_at))
                 durations.append((record.number, collecting, record.merged_at - record.sealed_at))
             pause_ends_at = record.merged_at + round(pause)
         return durations
@@ -325,11 +327,15 @@ class SwarmHistory:
             self.people[owner].departure = departure
 
     def _on_opened(self, record: contract_events.Opened) -> None:
+        previous = self.rounds.get(self.round)
+        began_at = record.block_timestamp
+        if previous is not None and not (previous.sealed_at or previous.is_over):
+            began_at = previous.began_at
         self._end_round(record.block_timestamp)
         self.round = record.round
         self.rounds[record.round] = RoundRecord(
-            record.round, self.head_round, record.block_timestamp, record.threshold
-        )  # fmt: skip
+            record.round, self.head_round, record.block_timestamp, record.threshold, began_at=began_at
+        )
 
     def _end_round(self, at: int = 0) -> None:
         """Close the current training round. `at` is the time at which the next round opened, or 0 after a stop or a

@@ -91,14 +91,15 @@ def format_rounds_as_text(state: DashboardState) -> Iterable[str]:
     numbers = format_numbers("round", "contract round")
     yield f"{numbers}  {data['metric'][:12]:>12}  {'min … max':>19}  {'updates':>7}  {'seconds':>7}  model"
     for row in data["rounds"]:
-        if state.manifest.masked and not row["sealed_at"] and state.past.rounds[row["round"]].is_over:
+        record = state.past.rounds[row["round"]]
+        if state.manifest.masked and not record.sealed_at and record.is_over:
             continue  # The members only joined in this round, and the next one has their masked updates.
         values = sorted(row["metrics"].values())
         spread = f"{_format_metric(values[0])} … {_format_metric(values[-1])}" if len(values) > 1 else ""
         merged = len(row["updates"]) - len(row["excluded"])
         yield (
             f"{format_numbers(row['training_round'], row['round'])}  {_format_metric(row['metric']):>12}  {spread:>19}  "
-            f"{merged:7}  {_format_duration(row):>7}  {_format_round_outcome(state, row, best_label)}"
+            f"{merged:7}  {_format_duration(record):>7}  {_format_round_outcome(state, row, best_label)}"
         )
     best = summary.best
     if best.is_trained and not best.contract_round:
@@ -110,9 +111,8 @@ def _format_metric(value: float | None) -> str:
     return "" if value is None else f"{value:.4g}"
 
 
-def _format_duration(row: Mapping[str, Any]) -> str:
-    is_known = row["opened_at"] and row["merged_at"]
-    return str(row["merged_at"] - row["opened_at"]) if is_known else ""
+def _format_duration(record: RoundRecord) -> str:
+    return str(record.merged_at - record.began_at) if record.began_at and record.merged_at else ""
 
 
 def _format_round_outcome(state: DashboardState, row: Mapping[str, Any], best_label: str) -> str:

@@ -29,6 +29,7 @@ def masked():
     for event in swarm.records:
         if isinstance(event, Opened):
             records.append(replace(event, round=2 * event.round - 1))
+            event = replace(event, block_timestamp=event.block_timestamp + 20)
         if isinstance(event, Merged):
             event = replace(event, parent_round=2 * event.parent_round)
         records.append(
@@ -57,6 +58,13 @@ def test_every_display_counts_merges(masked, tmp_path):
     status = StatusReport(tmp_path, tmp_path / "swarm.toml", masked.manifest, masked.view, masked.count_merges(), [])
     assert status.to_lines()[0].endswith("round 5, stopped; 5 rounds merged")
     assert not any("round 10" in line for line in status.to_lines())
+
+
+def test_a_masked_rounds_duration_includes_the_training_before_the_masks(masked):
+    plain = ToldSwarm(3, 5, stops=True).board()
+    assert build_swarm_overview(masked)["seconds"] == build_swarm_overview(plain)["seconds"]
+    lines = [line for line in format_rounds_as_text(masked) if " baf" in line]
+    assert [line.partition(" baf")[0].split()[-1] for line in lines] == ["95", "60", "60", "60", "60"]
 
 
 def test_log_messages_number_every_round_of_the_contract(masked):

@@ -88,7 +88,7 @@ def build_status(
         max_rounds=view.max_rounds,
         trained=ctx.site.learner.progress(),
         interval=ctx.interval,
-        received=sum(ctx.fetcher.received.values()),
+        received=ctx.fetcher.arrivals.bytes_transferred,
         sent=ctx.live.bytes_sent,
         relayed=0 if ctx.tls is None else ctx.tls.relay.splicer.total_bytes_copied(),
         unreached=() if network.connected else isolation_reasons,

@@ -108,7 +108,7 @@ async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: 
             async with swarm.peer(name, learners[name]) as peer:
                 async for _ in peer.rounds():
                     pass
-                received[name] = peer._ctx.fetcher.arrivals.bytes_transferred
+                received[name] = peer.status().received
 
         async with trio.open_nursery() as nursery:
             for name in NAMES:
@@ -142,7 +142,7 @@ async def test_a_member_that_missed_the_merge_receives_only_the_difference(tmp_p
             async with swarm.peer("carol", None) as carol:
                 await carol.wait_for_round(0)
                 assert carol.head == alice.head
-                assert 0 < carol._ctx.fetcher.arrivals.bytes_transferred <= max_share * INITIAL["w"].nbytes
+                assert 0 < carol.status().received <= max_share * INITIAL["w"].nbytes
 
 
 @pytest.mark.parametrize("rule", ["coordinate_median", "trimmed_mean"])
