@@ -326,7 +326,7 @@ accept-embedding: $(VENV) $(VALIDATOR) ## Test apps that create and join swarms,
 accept-lifecycle: $(VENV) $(VALIDATOR) ## Move a fleet of 0.4.0 to validators, recover from old backups, and kill the founder at each step
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 interop/acceptance/accept_lifecycle.py $(ARGS)
 
-accept-masked-project: $(VENV) ## Train a project's network under masks, lose sites, and go on without masks by consent
+accept-masked-project: $(VENV) ## Train projects and studies under masks, lose sites, and go on without masks by consent
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=1800 interop/acceptance/accept_masked_project.py $(ARGS)
 
 accept-peers: $(VENV) $(JAVASCRIPT) ## Run the scenarios of --peer-command with correct and broken members, and from the light set-up

@@ -1,4 +1,4 @@
-"""Projects with default settings, whose sites are real processes with sandboxed scripts, train under masks."""
+"""Projects and studies with default settings, whose sites are real processes with sandboxed scripts, train under masks."""
 
 import re
 import zlib
@@ -8,11 +8,14 @@ from hashlib import sha256
 import pytest
 
 from interop.support.cli_runner import Site, edit, run_in_process, tickets_of, wait_until
+from interop.support.study_sites import Consortium
 from swarmp2p.common.file_names import CONTINUATION_PROPOSAL_FILE
 from swarmp2p.common.home import key_of
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.files.saved_models import list_saved_models
+from swarmp2p.programs.study_run import RoundLog
+from swarmp2p.studies.results.run_folder import RunFolder
 
 pytestmark = pytest.mark.needs("sandbox")
 
@@ -127,7 +130,11 @@ def test_four_sites_train_a_network_and_lose_two(tmp_path):
         assert len(project.merges()) == ROUNDS
         assert project.merges()[-1] == 3
         assert not any("suspended" in run.said for run in project.runs.values())
-        rounds = [int(number) for run in project.runs.values() for number in re.findall(r"[Rr]ound (\d+)", run.said)]
+        rounds = [
+            int(number)
+            for run in project.runs.values()
+            for number in re.findall(r"[Rr]ound (?:number )?(\d+)", run.said)
+        ]
         assert max(rounds) == ROUNDS
         homes = [project.sites[name].folder / "me" for name in ("north", "south", "west")]
         assert len({list_saved_models(home, "best")[0][0] for home in homes}) == 1
@@ -182,3 +189,34 @@ def test_two_remaining_sites_go_on_without_masks_only_by_consent(tmp_path):
         assert not project.terms("south").masked
         assert project.merges() == [2] * (ROUNDS - merged)
         south("report")
+
+
+def test_studies_are_masked_and_outlast_a_site_that_is_lost_before_a_merge(tmp_path):
+    def finish(name, sites):
+        (run,) = consortium.wait_for_results(name, sites).runs
+        assert run.status == "finished"
+        assert len({(site.study_dir(name) / "runs/main/best_model.safetensors").read_bytes() for site in sites}) == 1
+        for site in sites:
+            assert "The node masks each update" in (site.study_dir(name) / "REVIEW.md").read_text()
+            log = RoundLog.load(site.study(name).runs[0].round_log_file)
+            assert (log.last_round, len(log.mask_group)) == (3, 3)
+        return run.finished
+
+    with ExitStack() as stack:
+        consortium = Consortium(stack, tmp_path, ["north", "south", "west", "east"], namespaces=False)
+        consortium.found_and_serve()
+        north, south, west, east = consortium.sites
+        consortium.propose(north, "three", "--sites", "south,west", rounds=3)
+        consortium.approve("three", [south, west])
+        assert len(RunFolder(finish("three", [north, south, west])).record().lineage) - 1 == 3
+        north.inside("studies/three")("report")
+
+        consortium.propose(north, "four", "--sites", "all", study='continue_after = "30s"\n', rounds=3)
+        consortium.approve("four", [south, west, east])
+        log_file = east.study("four").runs[0].round_log_file
+        # East logs a round just before it masks its update.
+        wait_until(lambda: RoundLog.load(log_file).last_round == 2, consortium.logs, interval=0.002)
+        east.kill_service()
+        start = finish("four", [north, south, west]).start
+        assert (start.rounds_done, len(start.sites)) == (1, 3)
+        print(consortium.logs())

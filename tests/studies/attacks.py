@@ -285,6 +285,26 @@ async def repeat_a_masked_round_with_fewer_sites(south):
 
 
 @attack
+async def drop_a_second_site_from_a_round_with_default_masks(south):
+    await south.consortium.start("east")
+    terms = {str(n): settings(n, f=0, min_updates=2, rule=MASKED, results_by_site=True) for n in (3, 4)}
+    await south.propose(proposal(*IDS, continue_after=3, terms=terms))
+    first = await south.host(*IDS)
+    await south.train()
+    assert "is repeated without this site" in south.reviews["north", south.study]
+    await lose(south, "east")
+    second = await south.host(number=2, previous=first["attempt"])
+    south.consortium.nodes["north"].left_out = [IDS["west"]]
+    await south.train()
+    assert (south.rounds["north"], south.rounds["west"]) == ([1], [1, 1])
+    south.consortium.nodes["north"].exit_code = 1
+    await settle(6)
+    await south.host(number=3, previous=second["attempt"])
+    await south.train()
+    assert south.rounds["north"] == [1, 1]
+
+
+@attack
 async def drop_a_site_from_a_masked_round(south):
     await south.consortium.start("east")
     await south.propose(proposal(*IDS, terms={"4": settings(4, rule=MASKED)}))

@@ -130,7 +130,7 @@ def test_interrupted_masked_round_is_repeated_only_with_the_same_sites(stack, tm
     while RoundLog.load(log).last_round < 2:  # East logs a round just before it masks its update.
         time.sleep(0.002)
     east.kill_service()
-    north.service.until("will be repeated with the same sites")
+    north.service.until("will be repeated in a new swarm")
     east.serve()
     (run,) = consortium.wait_for_results("masked", consortium.sites).runs
     assert (run.finished.start.rounds_done, len(run.finished.start.sites)) == (1, 4)

@@ -132,7 +132,7 @@ async def _train(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> None:
         while True:
             if RoundLog.load(attempt.run.round_log_file).abandoned_swarm == deployed_manifest(attempt).name:
                 abort_attempt(ctx, attempt, "The swarm would repeat a masked round with fewer sites.")
-                ctx.report(f"{attempt.run.title}: The interrupted round will be repeated with the same sites.")
+                ctx.report(f"{attempt.run.title}: The interrupted round will be repeated in a new swarm.")
                 await trio.sleep_forever()
             await wait_until_unlocked(folder.home)
             (port,) = free_ports(1)
