@@ -117,6 +117,10 @@ async def _open_chain(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> 
         yield url
 
 
+def _is_abandoned(attempt: Attempt) -> bool:
+    return RoundLog.load(attempt.run.round_log_file).abandoned_swarm == deployed_manifest(attempt).name
+
+
 async def _train(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> None:
     """Run the attempt's node until the swarm has stopped, and restart it after a crash.
 
@@ -130,7 +134,7 @@ async def _train(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> None:
     async with serve_on_loopback(partial(ctx.tunnels.proxy, name, sites, gate=gate)) as proxy_port:
         environment = environment_with_proxy(f"http://{LOOPBACK}:{proxy_port}")
         while True:
-            if RoundLog.load(attempt.run.round_log_file).abandoned_swarm == deployed_manifest(attempt).name:
+            if _is_abandoned(attempt):
                 abort_attempt(ctx, attempt, "The swarm would repeat a masked round with fewer sites.")
                 ctx.report(f"{attempt.run.title}: The interrupted round will be repeated in a new swarm.")
                 await trio.sleep_forever()
@@ -152,6 +156,8 @@ async def _train(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> None:
                 ctx.set_notice(attempt.id, None)
             if code == 0:
                 return
+            if _is_abandoned(attempt):  # The node has refused the round, which is no failure of this site.
+                continue
             failures += code > 0 and code != os.EX_TEMPFAIL
             problem = f"signal {-code}" if code < 0 else last_error_line(folder.home / NODE_LOG_FILE)
             if failures >= MAX_NODE_FAILURES:
