@@ -1,12 +1,15 @@
 """The transfer of a trained model into a new one with other classes, columns, tokens or layers.
 
-The new model's untrained weights are the template, and each of its tensors takes what fits from the old one of its name:
+The new model's untrained weights are the *template*. Each of its tensors copies entries from the old tensor with the same
+name. A model file does not say what an axis stands for, so that is inferred from the axis's old and new length:
 
-* An axis as long as the classes, the columns or the vocabulary is matched by name, in whatever order the names stand.
-* Any other axis that has become longer keeps its first entries, unless names have moved that it may stand for.
-* Everything else starts untrained, and the state of the training method is reset.
+* If those are the old and the new number of classes, columns or tokens, the entries are matched by name.
+* Any other axis that has become longer keeps its first entries. If any name has changed its position or was removed, that
+  would be a guess, so the whole tensor starts untrained instead.
+* A tensor that is new, or has a shorter axis without names, starts untrained. The training method's state is reset.
 
-For example, from the classes `card, loan` to `card, fee, loan`, the head's rows 0 and 1 become the rows 0 and 2.
+For example, the classes change from `card, loan` to `card, fee, loan`, and the head's shape from (2, 64) to (3, 64). Its
+first axis has the lengths 2 and 3, as the classes do. Rows 0 and 1 become rows 0 and 2, and row 1 comes from the template.
 """
 
 import math
@@ -45,17 +48,17 @@ from swarmp2p.ml.tabular.data_dictionary import normalize_text
 type Tokens = Sequence[tuple[str, int]]
 
 MIN_KEPT_SHARE = 2 / 3
-"""The share of a tensor that must be copied by position for the model to work about as well as before."""
+"""The share of a tensor's entries, or of the old names, that must be kept for the model to work about as well as before."""
 _MAX_LISTED_NAMES = 8
 _START_ANEW_HINT = "To begin with a new model, omit `start_from`."
 
 
 @dataclass
 class GrowthReport:
-    """What a new model has taken from the old one. `str()` returns a report for the log."""
+    """The differences between a grown model and the one that it started from. `str()` returns a report for the log."""
 
     added: dict[str, list[str]] = field(default_factory=dict)
-    """The new names of each kind whose order or number has changed, such as "classes"."""
+    """The added names by kind: "classes", "columns" or "tokens". A kind that was only reordered has an empty list."""
     removed: dict[str, list[str]] = field(default_factory=dict)
     by_position: list[str] = field(default_factory=list)
     """The tensors that have grown along an axis without names."""
@@ -80,7 +83,14 @@ class GrowthReport:
 
 
 class _NamedAxis(NamedTuple):
-    """The classes, columns or tokens of both models, and the positions that the common ones have in each."""
+    """The change of a model's classes, columns or tokens.
+
+    Attributes:
+        kind: "classes", "columns" or "tokens".
+        lengths: The length of their axis in the old and in the new model.
+        old_positions: The indices in the old model of the names that both models have.
+        new_positions: The indices of the same names in the new model.
+    """
 
     kind: str
     lengths: tuple[int, int]
@@ -89,7 +99,7 @@ class _NamedAxis(NamedTuple):
 
     @property
     def has_moved(self) -> bool:
-        """Whether the new names do more than continue the old ones."""
+        """Whether any old name was removed or has another index, so that the change does more than append names."""
         return self.old_positions != self.new_positions or len(self.old_positions) < self.lengths[0]
 
 
@@ -100,7 +110,10 @@ def _list_network_tensors(schema: ModelFileSchema) -> dict[str, TensorHeaderEntr
 
 
 def has_other_network(own: ModelFileSchema, swarm: ModelFileSchema) -> bool:
-    """Return whether two models differ in more than their training method, and in more than what only one describes."""
+    """Return whether two models differ in their network's tensors, or in metadata that both have, such as class names.
+
+    The tensors of the training method and a module's extra state do not count.
+    """
 
     def reduce(schema: ModelFileSchema) -> ModelFileSchema:
         keys = {*(own.metadata.keys() & swarm.metadata.keys()), OPTIONAL_TENSORS_METADATA_KEY, WRAPPED_METADATA_KEY}
@@ -115,13 +128,13 @@ def has_other_network(own: ModelFileSchema, swarm: ModelFileSchema) -> bool:
 
 
 def has_more_classes(own: ModelFileSchema, swarm: ModelFileSchema) -> bool:
-    """Return whether a model names all classes of another one, and further ones."""
+    """Return whether `own` has all named classes of `swarm`, and at least one more."""
     new, old = ({*map(normalize_text, _list_classes(schema.metadata))} for schema in (own, swarm))
     return bool(old) and old < new
 
 
 def _list_classes(metadata: Mapping[str, str]) -> list[str]:
-    """Without stated classes, a dataset's labels name them, unless they are incomplete and therefore digests."""
+    """Return the stated class names, or else the dataset's labels, unless some of those are missing or hashed."""
     labels = parse_json_string_list(metadata.get(LABELS_METADATA_KEY, "")) or []
     is_complete = all(label and not label.startswith("sha256:") for label in labels)
     return parse_json_string_list(metadata.get(CLASS_NAMES_METADATA_KEY, "")) or (labels if is_complete else [])
@@ -130,14 +143,14 @@ def _list_classes(metadata: Mapping[str, str]) -> list[str]:
 def grow_model(
     source: Path, old: ModelFileSchema, template: Path, out: Path, *, old_tokens: Tokens = (), new_tokens: Tokens = ()
 ) -> GrowthReport:
-    """Write the model `template` with all that fits from `source`. This call blocks, and holds one tensor in memory.
+    """Write a copy of `template` with the entries of `source` that fit. This call blocks, and works tensor by tensor.
 
     Args:
         source: The trained model.
         old: Its schema, without the state of its merge rule.
         template: The new model.
         out: The file to write.
-        old_tokens: The vocabulary of `source`, if it is known. Otherwise, the new one must continue it.
+        old_tokens: The vocabulary of `source`, if it is known. Otherwise, `new_tokens` must begin with it.
         new_tokens: The vocabulary of `template`.
 
     Raises:
@@ -187,7 +200,7 @@ def grow_model(
 def _match_names(
     old: ModelFileSchema, new: ModelFileSchema, old_tokens: Tokens, new_tokens: Tokens, report: GrowthReport
 ) -> Iterator[_NamedAxis]:
-    """Yield the kinds of names that have changed, and add them to `report`."""
+    """Yield an axis for the classes, the columns and the tokens, if they have changed, and record that in `report`."""
 
     def number(names: list[str] | None) -> dict[str, int]:
         return {name: index for index, name in enumerate(names or ())}
@@ -213,7 +226,7 @@ def _match_names(
 
 
 def _find_old_tokens(old: ModelFileSchema, stored: Tokens, new_tokens: Tokens) -> Tokens:
-    """A model has only the digest of its vocabulary, which also shows whether the new one continues it."""
+    """Return the old vocabulary, of which the model has only a digest. It is `stored`, or a prefix of `new_tokens`."""
     if new_tokens and has_tokens(old.metadata, stored):
         return stored
     for length in sorted({length for tensor in old.tensors for length in tensor.shape if length < len(new_tokens)}):
@@ -226,7 +239,10 @@ def _find_old_tokens(old: ModelFileSchema, stored: Tokens, new_tokens: Tokens) -
 
 
 def _require_same_meaning(old: ModelFileSchema, new: ModelFileSchema, axes: Sequence[_NamedAxis]) -> None:
-    """Refuse any other change of the description. A head that was trained on another frozen base is worthless."""
+    """Raise `SchemaMismatch` if the metadata differs in more than the names in `axes`.
+
+    For example, a head that was trained on another frozen base is worthless, although its shape fits.
+    """
     matched = {
         "classes": (CLASS_NAMES_METADATA_KEY, LABELS_METADATA_KEY),
         "columns": (COLUMN_NAMES_METADATA_KEY,),
@@ -244,7 +260,10 @@ def _require_same_meaning(old: ModelFileSchema, new: ModelFileSchema, axes: Sequ
 def _require_clear_axis(
     axis: _NamedAxis, axes: Sequence[_NamedAxis], pairs: Sequence[tuple[TensorHeaderEntry, TensorHeaderEntry]]
 ) -> None:
-    """Refuse to guess which entries belong to names that have moved. An axis that has changed its length shows that."""
+    """Raise `SchemaMismatch` if names have moved, and the shapes in `pairs` do not show which axes are theirs.
+
+    For example, if 64 classes are reordered in a model with 64 hidden units, either axis of the head could be theirs.
+    """
     if not axis.has_moved:
         return
     counts = {after.name: [*zip(before.shape, after.shape, strict=True)].count(axis.lengths) for before, after in pairs}
@@ -264,7 +283,7 @@ def _require_clear_axis(
 def _match_tensor(
     before: TensorHeaderEntry, after: TensorHeaderEntry, axes: Sequence[_NamedAxis], report: GrowthReport
 ) -> tuple[list[Sequence[int]], list[Sequence[int]]] | None:
-    """Return the indices to take and those to fill along each axis, or None if the tensor starts untrained."""
+    """Return the indices to copy from `before` and to fill in `after` along each axis, or None if nothing is copied."""
     taken: list[Sequence[int]] = []
     placed: list[Sequence[int]] = []
     kept_shares = []
