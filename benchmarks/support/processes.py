@@ -95,11 +95,12 @@ class Processes:
             for messages in self._messages.values():
                 messages.clear()
         start = time.monotonic()
-        for process in self._processes.values():
-            assert process.stdin is not None
-            process.stdin.write(line + "\n")
-            process.stdin.flush()
+        for name in self._processes:
+            self.send(name, line)
         return start
+
+    def send(self, name: str, line: str) -> None:
+        print(line, file=self._processes[name].stdin, flush=True)
 
     def end_input(self) -> None:
         """Close the standard input of every process."""

@@ -50,6 +50,18 @@ class AllReduceTiming:
     """A description of the error, if any peer did not get the mean of all peers."""
 
 
+def connect_peers(peers: Processes) -> None:
+    """Let hivemind's peers join the DHT one at a time, with the first as the bootstrap peer of the others.
+
+    Peers that join at the same time may not find each other, and an all-reduce then never ends.
+    """
+    initial: list[str] = []
+    for name in peers.messages():
+        peers.send(name, json.dumps(initial))
+        peers.wait(f"the start of {name}", partial(peers.has_messages, name))
+        initial = initial or peers.messages()[name][0]["address"]
+
+
 class Hivemind(Processes):
     """The processes of hivemind's peers."""
 
@@ -69,23 +81,19 @@ class Hivemind(Processes):
         }
 
     def start_all(self, options_by_peer: Sequence[Mapping[str, Any]] = ()) -> None:
-        """Start the peers one at a time, with the first as the bootstrap peer of the others.
-
-        Peers that join at the same time may not find each other, and an all-reduce then never ends.
+        """Start the peers, and connect them.
 
         Args:
             options_by_peer: Each peer's `bandwidth` in Mbit/s and `client_mode`, if the peers are not all alike.
         """
-        initial: list[str] = []
         for seed in range(1, self._group + 1):
             within, address = on_host(self._links, seed - 1)
             name = f"hivemind{seed}"
-            options = {**self._options, "seed": seed, "initial": initial, "address": address}
+            options = {**self._options, "seed": seed, "address": address}
             if options_by_peer:
                 options.update(options_by_peer[seed - 1])
             self.start(name, [*within, str(PYTHON), "-W", "ignore", str(PROGRAM), json.dumps(options)])
-            self.wait("start of hivemind", partial(self.has_messages, name))
-            initial = initial or self.messages()[name][0]["address"]
+        connect_peers(self)
 
     def round(self, number: int) -> AllReduceTiming:
         """Start an all-reduce, and wait until every peer has the mean and has verified it."""

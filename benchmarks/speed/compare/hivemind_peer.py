@@ -90,10 +90,11 @@ def serve(averager: DecentralizedAverager, options: dict[str, Any]) -> None:
 
 
 def start_dht(options: dict[str, Any]) -> Any:
-    """Start a DHT node, and report its addresses to the parent."""
+    """Start a DHT node once the parent has sent the initial peers, and report its addresses."""
     multiprocessing.set_start_method("fork", force=True)  # hivemind relies on it, and Python 3.14 has another default.
+    initial_peers = json.loads(sys.stdin.readline())
     dht = hivemind.DHT(
-        initial_peers=options["initial"], host_maddrs=[f"/ip4/{options['address']}/tcp/0"], start=True, auto_nat=False,
+        initial_peers=initial_peers, host_maddrs=[f"/ip4/{options['address']}/tcp/0"], start=True, auto_nat=False,
         nat_port_map=False, use_relay=False, client_mode=options.get("client_mode", False),
     )  # fmt: skip
     send_message(address=[str(each) for each in dht.get_visible_maddrs()])

@@ -17,19 +17,23 @@ from benchmarks.support.processes import WAIT_TIMEOUT
 
 
 def measure_flower(hosts: Hosts, trial: Trial) -> Measurement:
-    """Run the server on the hub's host, beside a client if the hub trains. Flower sends float32."""
+    """Run the server on the hub's host, beside a client if the hub trains. Flower sends float32.
+
+    One round suffices to warm up, because Flower's processes have started and received the initial model before it.
+    """
+    rounds = trial.rounds - WARM_UP_ROUNDS + 1
     scenario = Scenario(
         members=trial.trainers,
         mib=trial.mib,
         mbit=hosts.member_links[0].up,
         server_mbit=None if trial.hub == "member" else hosts.member_links[-1].up,
-        rounds=trial.rounds,
+        rounds=rounds,
         f=0,
         round_trip=2 * trial.delay,
         timeout=WAIT_TIMEOUT,
     )
     with tempfile.TemporaryDirectory(prefix="swarmp2p-bench-") as folder:
-        workload = Workload(folder, trial.trainers, trial.mib, trial.rounds)
+        workload = Workload(folder, trial.trainers, trial.mib, rounds)
         workload.prepare()
         workload.pause(0)
         with closing(Flower(hosts, scenario, workload, "float32", durable=False)) as flower:
@@ -38,11 +42,11 @@ def measure_flower(hosts: Hosts, trial: Trial) -> Measurement:
             # The links are idle only before the first round and after the last, so the traffic covers all rounds.
             before = hosts.bytes_sent()
             workload.resume(0)
-            ends = [wait_for_round(flower, number) for number in range(1, trial.rounds + 1)]
-            bytes_sent = _sent_per_round(hosts, before, trial.rounds)
+            ends = [wait_for_round(flower, number) for number in range(1, rounds + 1)]
+            bytes_sent = _sent_per_round(hosts, before, rounds)
             verify_final_models(flower)
     bytes_sent.insert(0, bytes_sent.pop(scenario.coordinator))
-    return Measurement((ends[-1] - ends[WARM_UP_ROUNDS - 1]) / (trial.rounds - WARM_UP_ROUNDS), bytes_sent)
+    return Measurement((ends[-1] - ends[0]) / (rounds - 1), bytes_sent)
 
 
 def measure_hivemind(hosts: Hosts, trial: Trial, codec: str = "plain") -> Measurement:

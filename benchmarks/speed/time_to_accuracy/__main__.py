@@ -33,6 +33,7 @@ import numpy as np
 import torch
 from torch.nn.utils import parameters_to_vector
 
+from benchmarks.speed.compare.deployments.deployment import DeploymentError
 from benchmarks.speed.compare.deployments.report import MAX_OTHER_LOAD
 from benchmarks.speed.networks.__main__ import prepare_machine
 from benchmarks.speed.networks.hosts import NETWORKS, Hosts
@@ -58,8 +59,15 @@ class Outcome:
     """The first model that reached the target. Otherwise, the time is infinite, and the accuracy is the best one."""
 
     seconds: float
-    merges: int
+    merged_at: list[float]
+    """The seconds after which each model was merged, up to that one."""
     accuracy: float
+
+    def describe_pace(self) -> str:
+        if len(self.merged_at) < 2:
+            return ""
+        first, *later = self.merged_at
+        return f", the first merge after {first:.1f} s, then one every {(later[-1] - first) / len(later):.2f} s"
 
 
 def write_sites(task: Task, seed: int, folder: Path) -> tuple[torch.nn.Module, Rows]:
@@ -88,6 +96,7 @@ def follow_training(sites: Sites, model: torch.nn.Module, test: Rows, target: fl
     (sites.folder / "start").touch()
     started_at = time.monotonic()
     accuracies: list[float] = []
+    merged_at: list[float] = []
     while time.monotonic() < started_at + limit:
         time.sleep(POLL_INTERVAL)
         sites.wait("the training", lambda: True)
@@ -95,9 +104,10 @@ def follow_training(sites: Sites, model: torch.nn.Module, test: Rows, target: fl
             load_vector(model, torch.from_numpy(np.load(path)))
             with torch.no_grad():
                 accuracies.append((model(test[0]).argmax(1) == test[1]).float().mean().item())
+            merged_at.append(float(path.stem) - started_at)
             if accuracies[-1] >= target:
-                return Outcome(float(path.stem) - started_at, len(accuracies), accuracies[-1])
-    return Outcome(math.inf, len(accuracies), max(accuracies, default=0.0))
+                return Outcome(merged_at[-1], merged_at, accuracies[-1])
+    return Outcome(math.inf, merged_at, max(accuracies, default=0.0))
 
 
 def measure_and_show(name: str, system: str, settings: Settings, seed: int, limit: float) -> Outcome:
@@ -112,7 +122,8 @@ def measure_and_show(name: str, system: str, settings: Settings, seed: int, limi
         outcome = follow_training(sites, model, test, task.target, limit)
         load = background_load.share()
     seconds = f"{outcome.seconds:.1f} s" if outcome.seconds < math.inf else f"over {limit:g} s"
-    row = f"{name:7} {system:15} {seconds:>10} {outcome.merges:4} merges, accuracy {outcome.accuracy:.3f} of {task.target}"
+    row = f"{name:7} {system:15} {seconds:>10} {len(outcome.merged_at):4} merges"
+    row += f", accuracy {outcome.accuracy:.3f} of {task.target}{outcome.describe_pace()}"
     print(row + (f" (unreliable: other programs used {load:.1f} cores)" if load > MAX_OTHER_LOAD else ""), flush=True)
     return outcome
 
@@ -155,7 +166,11 @@ def main() -> None:
             settings = TUNED_SETTINGS.get((name, system), Settings())
             if system == "swarmp2p" and options.sync_interval:
                 settings = Settings(options.sync_interval, is_tuned=True)
-            outcomes[system] = measure_and_show(name, system, settings, options.seed, options.limit)
+            try:
+                outcomes[system] = measure_and_show(name, system, settings, options.seed, options.limit)
+            except (DeploymentError, SystemExit) as error:
+                print(f"{name:7} {system:15} failed: {error}", flush=True)
+                problems.append(f"{name}: {system} failed.")
         problems += filter(None, [find_missed_aim(name, outcomes, options.limit)])
     if problems:
         sys.exit("\n".join(f"error: {problem}" for problem in problems))

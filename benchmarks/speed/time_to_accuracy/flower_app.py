@@ -1,19 +1,16 @@
 """A Flower app whose clients pass each model to their site's process, which `training.py` runs."""
 
 import json
-import time
 from multiprocessing.connection import Client
 from pathlib import Path
 
 import numpy as np
+from flower_polling import send_and_receive  # type: ignore[import-not-found]
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 from workload import Workload  # type: ignore[import-not-found]
-
-POLL_INTERVAL = 0.2
-"""Seconds between two requests for replies. `Strategy.start` would wait for 3 seconds."""
 
 client = ClientApp()
 server = ServerApp()
@@ -41,12 +38,7 @@ def coordinate(grid: Grid, context: Context) -> None:
     vector = np.load(Path(workload.directory, "initial.npy"))
     for number in range(1, workload.rounds + 1):
         arrays = to_record(vector, context.run_config["dtype"])
-        pending = set(grid.push_messages(strategy.configure_train(number, arrays, ConfigRecord(), grid)))
-        replies: list[Message] = []
-        while pending:
-            time.sleep(POLL_INTERVAL)
-            replies += grid.pull_messages(pending)
-            pending -= {reply.metadata.reply_to_message_id for reply in replies}
+        replies = send_and_receive(grid, strategy.configure_train(number, arrays, ConfigRecord(), grid))
         for reply in replies:  # Flower would add up float16 in that type.
             reply.content["arrays"] = to_record(reply.content["arrays"]["vector"].numpy(), "float32")
         vector = strategy.aggregate_train(number, replies)[0]["vector"].numpy()

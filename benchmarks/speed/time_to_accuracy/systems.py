@@ -51,7 +51,7 @@ class Sites(Processes):
 
 
 class LearningFlower(Flower):
-    sources = (Path(__file__).with_name("flower_app.py"), APPS / "workload.py")
+    sources = (Path(__file__).with_name("flower_app.py"), APPS / "flower_polling.py", APPS / "workload.py")
 
 
 def start_swarm(sites: Sites, settings: Settings, stack: ExitStack) -> None:
@@ -84,11 +84,9 @@ def start_hivemind(sites: Sites, settings: Settings, stack: ExitStack) -> None:
     stack.callback(shut_down)
     matchmaking = averagers.MATCHMAKING_SECONDS + averagers.MATCHMAKING_ROUND_TRIPS * 2 * DELAY
     options = {**asdict(settings), "matchmaking": matchmaking}
-    initial: list[str] = []
-    for index in range(SITES):  # Peers that join at the same time may not find each other.
-        sites.add(index, averagers.PYTHON, "hivemind_member", initial=initial, **options)
-        addresses = sites.read_first_message(index)["address"]
-        initial = initial or addresses
+    for index in range(SITES):
+        sites.add(index, averagers.PYTHON, "hivemind_member", **options)
+    averagers.connect_peers(sites)
 
 
 SYSTEMS: dict[str, Callable[[Sites, Settings, ExitStack], None]] = {

@@ -37,7 +37,7 @@ root-certificates = "{certificate}"
 class Flower(Deployment):
     name = "Flower"
     codecs = ("float32", "float16")
-    sources = (APPS / "flower_app.py", APPS / "workload.py")
+    sources = (APPS / "flower_app.py", APPS / "flower_polling.py", APPS / "workload.py")
     settings = (
         "SuperLink and SuperNodes with TLS, FedAvg without evaluation rounds, and a ClientApp that imports only NumPy. The"
         " ServerApp polls for replies every 0.2 s instead of 3 s, and FLWR_SUPEREXEC_TASK_POLL_INTERVAL is 0.1 s instead of"

@@ -4,14 +4,12 @@ import time
 from pathlib import Path
 
 import numpy as np
+from flower_polling import POLL_INTERVAL, send_and_receive  # type: ignore[import-not-found]
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 from workload import Model, Workload  # type: ignore[import-not-found]
-
-POLL_INTERVAL = 0.2
-"""Seconds between two requests for replies. `Strategy.start` would wait for 3 seconds."""
 
 client = ClientApp()
 server = ServerApp()
@@ -42,12 +40,7 @@ def coordinate(grid: Grid, context: Context) -> None:
     while len(list(grid.get_node_ids())) != workload.members:  # A killed node stays listed for a while.
         time.sleep(POLL_INTERVAL)
     for number in range(1, workload.rounds + 2):
-        pending = set(grid.push_messages(strategy.configure_train(number, arrays, ConfigRecord(), grid)))
-        replies: list[Message] = []
-        while pending:
-            time.sleep(POLL_INTERVAL)
-            replies += grid.pull_messages(pending)
-            pending -= {reply.metadata.reply_to_message_id for reply in replies}
+        replies = send_and_receive(grid, strategy.configure_train(number, arrays, ConfigRecord(), grid))
         arrays, _ = strategy.aggregate_train(number, replies)
         if checkpoint:
             np.savez(f"{checkpoint}.partial.npz", **to_model(arrays))
