@@ -176,7 +176,7 @@ def test_no_home_keeps_a_file_of_a_deleted_experiment_even_if_it_was_off(tmp_pat
         south.wait_for_round(south.status().round)
         south.close()
         founder.close()
-        for record in (tmp_path / "south/record").iterdir():  # A member can leave a swarm before it has recorded any.
+        for record in tmp_path.glob("south/record/*"):  # A member can leave a swarm before it has recorded anything.
             record.unlink()
         traces = list_traces(tmp_path / name for name in names)
         assert all(find_traces(tmp_path / name, traces) for name in names)
