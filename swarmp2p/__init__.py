@@ -1,7 +1,8 @@
 """Peer-to-peer swarm learning: train one model together, without an aggregation server and without data leaving its owner.
 
 Use `SwarmPeer` under asyncio or trio, and `BlockingSwarmPeer` elsewhere. Their `create` starts a swarm, `ticket`
-invites a member and `join` takes that ticket. `load_weights` reads a merged model without a network.
+invites a member and `join` takes that ticket. `load_weights` reads a merged model without a network. A light device
+runs no peer, and calls `check_in` at a member whose learner is a `Gateway`.
 
 `SwarmCallback` integrates with PyTorch loops,
 `SwarmTrainerCallback` with the Hugging Face Trainer, and `SwarmLightningCallback` with Lightning. `NestedPeer` is for a
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from swarmp2p.adapters.torch import SwarmCallback, save_initial_model
     from swarmp2p.adapters.torch_learner import TorchLearner
     from swarmp2p.adapters.transformers import SwarmTrainerCallback
+    from swarmp2p.apps.gateway.gateway import Gateway
     from swarmp2p.control.terms.pending_decisions import Decision
     from swarmp2p.core.config import PeerSettings
     from swarmp2p.core.errors import (
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
         InvitationRefused,
         LearnerFailed,
         NotAMember,
+        PeerUnreachable,
         PortInUse,
         QuotaExceeded,
         SchemaMismatch,
@@ -54,6 +57,7 @@ if TYPE_CHECKING:
         SwarmWaiting,
         WrongChain,
     )
+    from swarmp2p.device.checking_in import CheckIn, check_in
     from swarmp2p.fleet.founder_home import FounderHome
     from swarmp2p.ml.case_scores import SampleScores
     from swarmp2p.ml.cases import ClassificationResults
@@ -80,6 +84,7 @@ __all__ = [
     "BlockingNestedPeer",
     "BlockingSwarmPeer",
     "ChainUnreachable",
+    "CheckIn",
     "ClassificationResults",
     "ConfigError",
     "ContentUnavailable",
@@ -87,6 +92,7 @@ __all__ = [
     "Decision",
     "Event",
     "FounderHome",
+    "Gateway",
     "HomeLocked",
     "InvitationRefused",
     "Learner",
@@ -98,6 +104,7 @@ __all__ = [
     "Order",
     "Outer",
     "PeerSettings",
+    "PeerUnreachable",
     "PortInUse",
     "PrivacyBudget",
     "QuotaExceeded",
@@ -117,6 +124,7 @@ __all__ = [
     "Terms",
     "TorchLearner",
     "WrongChain",
+    "check_in",
     "load_extra_state",
     "load_merged_model",
     "load_model",
@@ -159,6 +167,8 @@ _MODULE_BY_EXPORTED_NAME = (
     | dict.fromkeys(("BlockingNestedPeer", "NestedPeer", "Outer"), "swarmp2p.peer.nested")
     | {"split_patients": "swarmp2p.tables.patient_split"}
     | {"FounderHome": "swarmp2p.fleet.founder_home"}
+    | {"Gateway": "swarmp2p.apps.gateway.gateway"}
+    | dict.fromkeys(("CheckIn", "check_in"), "swarmp2p.device.checking_in")
     | {"Decision": "swarmp2p.control.terms.pending_decisions"}
     | dict.fromkeys(("MemberInfo", "Order", "ReleaseInfo"), "swarmp2p.peer.hosting.membership_report")
     | dict.fromkeys(("SwarmInfo", "swarm_info"), "swarmp2p.sandbox.script_info")

@@ -23,6 +23,7 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError
 from swarmp2p.peer.files.home_summary import read_training_summary
 from swarmp2p.peer.hosting import model_orders
 from swarmp2p.peer.hosting.creating import load_own_swarm
+from swarmp2p.peer.hosting.device_tickets import format_device_ticket
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.home_description import describe_home, find_manifest
 from swarmp2p.peer.hosting.keywords import TicketKeywords
@@ -147,6 +148,37 @@ class FounderHome:
         records, terms = self._open()
         addresses = self._read_addresses(records.key)
         return format_ticket(records.replace(name, **options), terms.name, records.key, addresses, self._home)
+
+    def device_ticket(self, name: str, *, max_weight: int | None = None, days: float | None = None) -> str:
+        """Return the ticket with which one light device can `check_in` and train. See `SwarmPeer.device_ticket`.
+
+        Args:
+            name: A name for the device.
+            max_weight: The most rows that the device counts for.
+            days: The number of days for which it may take part.
+
+        Returns:
+            One line of text, which is a secret until it has been used.
+        """
+        return self._issue_for_device(name, trains=True, max_weight=max_weight, days=days)
+
+    def reader_ticket(self, name: str, *, days: float | None = None) -> str:
+        """Return the ticket with which one reader can download models. See `SwarmPeer.reader_ticket`.
+
+        Args:
+            name: A name for the reader.
+            days: The number of days for which it has access.
+
+        Returns:
+            One line of text, which is a secret until it has been used.
+        """
+        return self._issue_for_device(name, trains=False, max_weight=None, days=days)
+
+    def _issue_for_device(self, name: str, *, trains: bool, max_weight: int | None, days: float | None) -> str:
+        records, terms = self._open()
+        addresses = self._read_addresses(records.key)
+        ticket = records.issue_for_device(name, trains=trains, max_weight=max_weight, days=days)
+        return format_device_ticket(ticket, terms.name, records.key, addresses)
 
     def members(self) -> list[MemberInfo]:
         """List the members and the unused tickets. See `SwarmPeer.members`.

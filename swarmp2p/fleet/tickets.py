@@ -12,12 +12,13 @@ from swarmp2p.common.files import write_atomically
 from swarmp2p.common.git_ignore import keep_secrets_out_of_git
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key
+from swarmp2p.common.ticket_format import slugify_swarm_name
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.invitation_ticket import current_unix_day, slugify_swarm_name
+from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_planning import format_ticket, lacks_seats, plan_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket

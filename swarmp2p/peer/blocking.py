@@ -234,6 +234,31 @@ class BlockingSwarmPeer:
         """
         return self._query_peer(lambda peer: peer.replace(name, **options))
 
+    def device_ticket(self, name: str, *, max_weight: int | None = None, days: float | None = None) -> str:
+        """Return the ticket with which one light device can `check_in` and train. See `SwarmPeer.device_ticket`.
+
+        Args:
+            name: A name for the device.
+            max_weight: The most rows that the device counts for.
+            days: The number of days for which it may take part.
+
+        Returns:
+            One line of text, which is a secret until it has been used.
+        """
+        return self._query_peer(lambda peer: peer.device_ticket(name, max_weight=max_weight, days=days))
+
+    def reader_ticket(self, name: str, *, days: float | None = None) -> str:
+        """Return the ticket with which one reader can download models. See `SwarmPeer.reader_ticket`.
+
+        Args:
+            name: A name for the reader.
+            days: The number of days for which it has access.
+
+        Returns:
+            One line of text, which is a secret until it has been used.
+        """
+        return self._query_peer(lambda peer: peer.reader_ticket(name, days=days))
+
     def members(self) -> list[MemberInfo]:
         """List the members with their names, states, expiry and last round. See `SwarmPeer.members`.
 

@@ -5,7 +5,7 @@ documents, serves named streams, checks the steps of a round, and receives event
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +23,7 @@ from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.network.interface import PREFIX, ProtocolRefusedError, Stream, StreamHandler
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
+from swarmp2p.peer.devices.servers import describe_servers
 from swarmp2p.peer.documents import DocumentStore, DocumentType, content_id, require_protocol_name
 from swarmp2p.peer.events import Event
 from swarmp2p.peer.learner import Learner, parse_metrics
@@ -35,6 +36,7 @@ from swarmp2p.peer.training.scoring import may_have_changed_weights
 if TYPE_CHECKING:
     from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
     from swarmp2p.peer.context import Context
+    from swarmp2p.peer.devices.passes import DeviceHandler
 
 __all__ = ["DocumentStore", "DocumentType", "Extension", "Models", "Swarm", "Work", "content_id"]
 
@@ -280,6 +282,31 @@ class Swarm:
                 f"{self.name_of(member)} does not serve the protocol `{name}`.",
                 "Check its name, and that the member runs the extension.",
             ) from None
+
+    # Light devices
+
+    def serve_devices(self, route: str, answer: "DeviceHandler") -> None:
+        """Answer the requests of light devices and readers whose pass is valid.
+
+        Args:
+            route: The part of the request's target after `/device/`.
+            answer: An async function that takes the pass and the request, and returns the answer or raises `DeviceRefusal`.
+        """
+        self._peer.extensions.device_routes[route] = answer
+
+    async def refer_devices_to(self, members: Collection[Address]) -> None:
+        """Tell devices which other members they can turn to, in place of those from the last call.
+
+        Args:
+            members: Their addresses. Those without an open port are left out.
+        """
+        addresses = {member: texts for member, texts in (await self.contract.addresses()).items() if member in members}
+        self._peer.extensions.device_servers = describe_servers(addresses)
+
+    @property
+    def revoked_tickets(self) -> frozenset[str]:
+        """The digests of the tickets that the founder has revoked, as in a device's pass."""
+        return self._peer.site.roster.current.revoked_tickets
 
     # Rounds
 

@@ -85,6 +85,7 @@ from swarmp2p.peer.connections.transfers import (
     open_tls_connection_manager,
 )
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.devices.desk import DeviceDesk
 from swarmp2p.peer.extension import Swarm
 from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.learner import LearnerThread, is_subprocess_learner
@@ -301,6 +302,10 @@ async def open_context_from_resources(
                     nursery.start_soon(context.documents.run, nursery)
                     for extension in options.extensions:
                         extension.start(Swarm(context, nursery))
+                    if extend_peer := context.site.learner.capabilities.extend_peer:
+                        extend_peer(Swarm(context, nursery))
+                    if context.tls is not None:
+                        context.tls.relay.device_desk = DeviceDesk(context).answer
                     yield context
                     nursery.cancel_scope.cancel()
 

@@ -24,10 +24,12 @@ from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
 from swarmp2p.dataplane.network.interface import OpenHost
 from swarmp2p.ml.merge.tensors import ArrayFramework, validate_model_output_path
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.devices.passes import DeviceTicket
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status, StepHook
 from swarmp2p.peer.extension import Extension
 from swarmp2p.peer.files.saved_models import require_array_framework
 from swarmp2p.peer.hosting import model_orders
+from swarmp2p.peer.hosting.device_tickets import format_device_ticket
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, Terms, TicketKeywords
@@ -532,6 +534,39 @@ class SwarmPeer:
         """
         require_known_keywords("replace", options, TicketKeywords)
         return self._format_ticket(self._require_host("replace").replace(name, **options))
+
+    def device_ticket(self, name: str, *, max_weight: int | None = None, days: float | None = None) -> str:
+        """Return the ticket with which one light device can `check_in` and train. The swarm needs a `Gateway`.
+
+        The same name gives the same ticket, until `revoke` is called with it.
+
+        Args:
+            name: A name for the device, of up to 40 letters, digits, underscores, dots and dashes.
+            max_weight: The most rows that the device counts for. The default is 1,000.
+            days: The number of days from its first check-in for which it may take part. By default, there is no end.
+
+        Returns:
+            One line of text, which is a secret until it has been used. That must happen within a year.
+        """
+        records = self._require_host("device_ticket")
+        return self._format_device_ticket(records.issue_for_device(name, trains=True, max_weight=max_weight, days=days))
+
+    def reader_ticket(self, name: str, *, days: float | None = None) -> str:
+        """Return the ticket with which one reader can `check_in` to download merged models and releases, in any swarm.
+
+        Args:
+            name: A name for the reader, with which `revoke` ends its access.
+            days: The number of days from its first download for which it has access. By default, there is no end.
+
+        Returns:
+            One line of text, which is a secret until it has been used. That must happen within a year.
+        """
+        return self._format_device_ticket(
+            self._require_host("reader_ticket").issue_for_device(name, trains=False, days=days)
+        )
+
+    def _format_device_ticket(self, ticket: DeviceTicket) -> str:
+        return format_device_ticket(ticket, self._ctx.manifest.name, self._ctx.site.key, self.multiaddrs)
 
     def _format_ticket(self, issued: IssuedInvitationTicket) -> str:
         ctx = self._ctx

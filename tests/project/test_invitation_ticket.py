@@ -6,12 +6,8 @@ import pytest
 
 from swarmp2p import ConfigError
 from swarmp2p.common.identity import Key
-from swarmp2p.peer.hosting.invitation_ticket import (
-    InvitationTicket,
-    address_set_fingerprint,
-    slugify_swarm_name,
-    ticket_possession_hmac,
-)
+from swarmp2p.common.ticket_format import slugify_swarm_name
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, address_set_fingerprint, ticket_possession_hmac
 from tests.project.inviter import INVITER, TICKET
 
 WRITTEN = (

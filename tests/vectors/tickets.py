@@ -91,7 +91,7 @@ def _refused_tickets(relay_pass: bytes) -> dict[str, str]:
     valid = _ticket_text("swarm", _header(1) + endpoint)
     bodies = {
         "version 2": _header(2) + endpoint,
-        "version 131 with relays": _header(131 + 64) + _encode_passes([relay_pass]) + endpoint,
+        "version 132 with relays": _header(132 + 64) + _encode_passes([relay_pass]) + endpoint,
         "a public key that is not on the curve": _header(1, b"\x02" + bytes(32)) + endpoint,
         "no endpoint and no relay": _header(1),
         "a consortium's ID, but no endpoint and no relay": _header(129) + CONSORTIUM,

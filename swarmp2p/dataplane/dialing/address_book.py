@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.state_files import read_saved_command_state, save_command_state
+from swarmp2p.common.ticket_format import HostAndPort, decode_endpoints, encode_endpoints
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address
-from swarmp2p.dataplane.dialing.relay_access import HostAndPort, decode_endpoints, encode_endpoints
 from swarmp2p.dataplane.dialing.relay_list import read_relays
 
 _log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.connection_limits import RateLimiter
-from swarmp2p.dataplane.dialing.relay_access import HostAndPort
+from swarmp2p.common.ticket_format import HostAndPort
 from swarmp2p.dataplane.dialing.sockets import allow_port_reuse, proxy_url_for
 
 PUNCH_TIMEOUT = 2.5

@@ -12,11 +12,11 @@ import trio
 
 from swarmp2p.common.http_client import UnusableProxyError
 from swarmp2p.common.http_proxies import ProxyConfigError
+from swarmp2p.common.ticket_format import HostAndPort
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, SecureSocket, SecureStream
 from swarmp2p.dataplane.dialing.dialer import Dialer, NoRouteError
-from swarmp2p.dataplane.dialing.relay_access import HostAndPort
 from swarmp2p.dataplane.network.interface import Stream
 from swarmp2p.dataplane.network.sessions import Session
 

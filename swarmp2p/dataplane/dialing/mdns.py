@@ -16,9 +16,9 @@ from multiaddr.utils import get_network_addrs
 from zeroconf import DNSOutgoing, DNSQuestion  # type: ignore[attr-defined]
 
 from swarmp2p.common.retries import Backoff
+from swarmp2p.common.ticket_format import HostAndPort
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.address_book import MAX_SUGGESTIONS_PER_KEY, AddressBook
-from swarmp2p.dataplane.dialing.relay_access import HostAndPort
 
 _log = logging.getLogger(__name__)
 

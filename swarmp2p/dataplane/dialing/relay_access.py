@@ -7,8 +7,7 @@ a ticket can carry it without revealing the secret.
 import hashlib
 import hmac
 import os
-import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,37 +16,19 @@ from typing import Any, Self, TypeAlias
 from swarmp2p.common.files import expand_user, read_text
 from swarmp2p.common.identity import ADDRESS_SIZE, Key
 from swarmp2p.common.pasted_tokens import CHECKSUM_BYTES, find_tokens, format_token
+from swarmp2p.common.ticket_format import MAX_RELAYS, HostAndPort, decode_endpoints, encode_endpoints
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 
-HostAndPort: TypeAlias = tuple[str, int]
 RelayArgument: TypeAlias = str | Path | Sequence[str | Path]
 """One or more relay strings, or the files that hold them."""
 
 SECRET_BYTES = 16
-MAX_RELAYS = 4
 MAX_ENDPOINTS_PER_RELAY = 4
 RETIREMENT_SECONDS = 30 * 86_400
 """The longest time for which members can use a replaced relay or secret to learn of its successor."""
 _LABEL = "relay"
 _VERSION = 1
-
-
-def encode_endpoints(endpoints: Iterable[HostAndPort]) -> bytes:
-    """Encode each host with its length, followed by its port."""
-    return b"".join(bytes([len(host.encode())]) + host.encode() + port.to_bytes(2) for host, port in endpoints)
-
-
-def decode_endpoints(data: bytes) -> tuple[HostAndPort, ...]:
-    """Undo `encode_endpoints`, or raise `ValueError`."""
-    endpoints = []
-    while data:
-        end = 1 + data[0]
-        host, port, data = data[1:end], data[end : end + 2], data[end + 2 :]
-        if not re.fullmatch(rb"[\w.:-]+", host) or len(port) != 2:
-            raise ValueError("a host or port is malformed")
-        endpoints.append((host.decode(), int.from_bytes(port)))
-    return (*endpoints,)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,11 +10,11 @@ import trio
 from libp2p.peer.id import ID
 
 from swarmp2p import timeouts
+from swarmp2p.common.ticket_format import HostAndPort
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP
 from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.dataplane.dialing.key_state import Path, Relay
-from swarmp2p.dataplane.dialing.relay_access import HostAndPort
 from swarmp2p.dataplane.dialing.relay_protocol import CALL_TOKEN_LENGTH
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import Libp2pHost

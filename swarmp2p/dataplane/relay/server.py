@@ -8,6 +8,7 @@ Clients speak HTTP/1.1 inside TLS. Each side presents a certificate that is sign
   are present.
 * `POST /` is a JSON-RPC request (see `rpc_proxy`).
 * `POST /ticket/…` is a request to the ticket server from a partner with a ticket.
+* `POST /device/…` is a request from a light device or a reader.
 
 If both sides of a call offer `DIRECT_HEADER`, each 200 names the other's address, for hole punching.
 
@@ -73,6 +74,8 @@ _NO_TICKETS_RESPONSE = error_response(503, "no tickets are answered at this port
 
 ReverseDialRequestSender = Callable[[Address, bytes], Awaitable[None]]
 """An async function that sends a call's token to a member. It raises `PeerUnreachable` if the member is not connected."""
+Desk = Callable[[Address, bytes, bytes], Awaitable[HttpResponse]]
+"""An async function that answers a non-member, given its address, the request's target and the body."""
 InvitationChecker = Callable[[Address, bytes | None], Awaitable[bool]]
 """An async function that returns whether a non-member may use the RPC proxy, given its address and any invitation.
 
@@ -102,10 +105,10 @@ class ConnectionAndRpcRelay:
         """The handler for requests to the chain, or None if this relay does not serve them."""
         self.check_invitation: InvitationChecker | None = None
         """The check that gives invited non-members access to the chain."""
-        self.desk: Callable[[Address, bytes, bytes], Awaitable[HttpResponse]] | None = None
-        """The ticket server's request handler, or None if there is none. It receives the client's address, the request
-        target and the body.
-        """
+        self.desk: Desk | None = None
+        """The ticket server's request handler, or None if there is none."""
+        self.device_desk: Desk | None = None
+        """The handler for light devices and readers, or None if there is none."""
         self.may_call: Callable[[Address, Address], bool] = lambda caller, callee: True
         """A further condition on a member's call to another key."""
         self.may_connect_directly: Callable[[Address, Address], bool] = lambda caller, callee: True
@@ -261,7 +264,9 @@ class ConnectionAndRpcRelay:
             if body is None:
                 response = REQUEST_TOO_LARGE_RESPONSE
             elif request.target.startswith(b"/ticket/"):
-                response = await self._handle_ticket_request(session, client, request.target, body)
+                response = await self._ask_desk(self.desk, session, client, request.target, body)
+            elif request.target.startswith(b"/device/"):
+                response = await self._ask_desk(self.device_desk, session, client, request.target, body)
             else:
                 response = await self._handle_rpc_request(session, client, request, body)
             if body is None or (response[0] >= 400 and not self._is_member(client)):
@@ -269,16 +274,16 @@ class ConnectionAndRpcRelay:
                 return []
             await session.send_response(*response)
 
-    async def _handle_ticket_request(
-        self, session: "_ClientSession", client: Address, target: bytes, body: bytes
+    async def _ask_desk(
+        self, desk: Desk | None, session: "_ClientSession", client: Address, target: bytes, body: bytes
     ) -> HttpResponse:
-        if self.desk is None:  # The ticket server may be starting.
+        if desk is None:  # The server may be starting.
             return _NO_TICKETS_RESPONSE
         if retry_after := self._ticket_rate.try_acquire(client):
             return too_many_requests_response(
                 f"the limit is {INVITE_TICKET_REQUESTS_PER_SECOND:g} ticket requests per second", retry_after
             )
-        response = await self.desk(client, target, body)
+        response = await desk(client, target, body)
         if response[0] == 200:
             self._mark_verified(session)
         return response

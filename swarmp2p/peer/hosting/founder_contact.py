@@ -17,6 +17,7 @@ from multiaddr.exceptions import Error as MultiaddrError
 from swarmp2p.common.home import Home, read_seat_addresses, use_peer_home_dir
 from swarmp2p.common.identity import address_from_public_key, public_key_from_multiaddr
 from swarmp2p.common.retries import Backoff
+from swarmp2p.common.ticket_format import TICKET_SECRET_LENGTH_BYTES, slugify_swarm_name
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster import Roster, Standing
@@ -24,7 +25,7 @@ from swarmp2p.core.errors import ConfigError, NotAMember, PeerUnreachable, Swarm
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.address_book import AddressBook
 from swarmp2p.dataplane.network.addresses import host_and_port
-from swarmp2p.peer.hosting.invitation_ticket import TICKET_SECRET_LENGTH_BYTES, InvitationTicket, slugify_swarm_name
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.own_history import OwnHistory
 from swarmp2p.peer.hosting.ticket_messages import (

@@ -41,7 +41,9 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.handover import has_own_best
 from swarmp2p.core.round_rules import round_of_best_model
 from swarmp2p.core.types import Address, Phase, StopReason
+from swarmp2p.peer.devices.passes import DeviceTicket
 from swarmp2p.peer.files.roster_file import RosterFile
+from swarmp2p.peer.hosting.device_tickets import find_device_ticket, issue_device_ticket
 from swarmp2p.peer.hosting.keywords import TicketKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_messages import (
@@ -114,9 +116,22 @@ class FounderRecords:
 
     def store(self, issued: IssuedInvitationTicket) -> IssuedInvitationTicket:
         """Store a new ticket, and withdraw any that has its name."""
+        if find_device_ticket(self.home, issued.name) is not None:
+            raise ConfigError(f"A light device or a reader has the name {issued.name!r}.", "Use a different name.")
         if (old := self.tickets.all().get(issued.name)) is not None and not old.used:
             self.sign(Withdrawal(old.digest))
         return self.tickets.put(issued)
+
+    def issue_for_device(
+        self, name: str, *, trains: bool, max_weight: int | None = None, days: float | None = None
+    ) -> DeviceTicket:
+        """Implement `SwarmPeer.device_ticket` and `SwarmPeer.reader_ticket`."""
+        roster = self.roster.refresh()
+        if str(name).casefold() in map(
+            str.casefold, (NodeSettings().name, *self.tickets.all(), *roster.names.values())
+        ):
+            raise ConfigError(f"A member has the name {name!r}.", "Use a different name.")
+        return issue_device_ticket(self.home, roster, name, trains=trains, max_weight=max_weight, days=days)
 
     def admit(self, issued: IssuedInvitationTicket) -> None:
         """Record that a ticket's holder has accepted the terms, so that its membership starts now."""
@@ -164,10 +179,13 @@ class FounderRecords:
 
     def revoke(self, names: Sequence[str]) -> None:
         """Refuse the tickets with these names and their holders for good. Raise `ConfigError` for an unknown name."""
-        self.require_known_names(names)
-        self._require_others_than_host(names)
+        devices = {name: ticket for name in names if (ticket := find_device_ticket(self.home, name)) is not None}
+        members = [name for name in names if name not in devices]
+        self.require_known_names(members)
+        self._require_others_than_host(members)
         tickets = self.tickets.all()
-        self.sign(*(fact for name in names for fact in self._revocations(tickets, name)))
+        facts = [fact for name in members for fact in self._revocations(tickets, name)]
+        self.sign(*facts, *(Revocation(name, b"", ticket.digest) for name, ticket in devices.items()))
 
     def _require_others_than_host(self, names: Sequence[str]) -> None:
         if (name := self.roster.current.names.get(self.roster.founder)) in names:

@@ -3,12 +3,10 @@
 import hashlib
 import hmac
 import re
-import struct
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from unicodedata import normalize
 
 from swarmp2p.common.identity import (
     PEER_ID_PREFIX,
@@ -16,31 +14,17 @@ from swarmp2p.common.identity import (
     peer_id_from_public_key,
     public_key_from_peer_id,
 )
-from swarmp2p.common.pasted_tokens import CHECKSUM_BYTES, MAX_LABEL_LENGTH, find_tokens, format_token
+from swarmp2p.common.ticket_format import DAMAGED_TICKET_HINT, TicketFields, TicketKind, malformed_endpoint_error
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.address_book import AddressBook
-from swarmp2p.dataplane.dialing.relay_access import MAX_RELAYS, RelayPass, decode_endpoints, encode_endpoints
+from swarmp2p.dataplane.dialing.relay_access import RelayPass
 from swarmp2p.dataplane.dialing.relay_list import RelayList
 from swarmp2p.dataplane.network.addresses import format_host_port, tcp_multiaddr
 
-TICKET_FORMAT_VERSION = 1
-CONSORTIUM_TICKET_FORMAT_VERSION = 129
-"""The version of a consortium ticket, in which the consortium's ID comes before the endpoints."""
-DEVICE_TICKET_FORMAT_VERSION = 130
-"""The version of a device ticket. It has the layout of version 1, but no release uses it up with `swarmp2p accept`."""
-RELAY_FLAG = 64
-"""The bit that is added to any version if the ticket has relays, whose passes then come before the endpoints."""
-_CONSORTIUM_ID_BYTES = 32
-TICKET_SECRET_LENGTH_BYTES = 16
-"""The length of a ticket's secret in bytes."""
 TICKET_VALIDITY_DAYS = 30
 """The number of days for which a new ticket is valid."""
-_HEADER_STRUCT = struct.Struct(f">B{TICKET_SECRET_LENGTH_BYTES}s33sH")
-_DAMAGED_TICKET_HINT = (
-    "Copy the complete ticket from the invitation message again, or ask the inviter for a new ticket."
-)
 
 
 def current_unix_day() -> int:
@@ -48,21 +32,10 @@ def current_unix_day() -> int:
     return int(time.time() // SECONDS_PER_DAY)
 
 
-def slugify_swarm_name(swarm_name: str) -> str:
-    """Convert a swarm's name to a short ASCII slug, which names its project directory and prefixes its invitation
-    tickets.
-    """
-    letters = normalize("NFKD", swarm_name).encode("ascii", "ignore").decode().lower()
-    return "-".join(re.findall("[a-z0-9]+", letters))[:MAX_LABEL_LENGTH].strip("-") or "swarm"
-
-
 @dataclass(frozen=True, slots=True)
 class InvitationTicket:
     """A credential with which a prospective member contacts its inviter, downloads the swarm's project files and
-    obtains an invitation.
-
-    Its text form is the project directory's name, a dash, and the base32 encoding of the format version, the other
-    fields and a checksum.
+    obtains an invitation. `TicketFields` defines its text.
     """
 
     folder: str
@@ -82,16 +55,15 @@ class InvitationTicket:
     """The passes for the standalone relays through which the inviter and the other members are also reached."""
 
     def __str__(self) -> str:
-        swarm_version = DEVICE_TICKET_FORMAT_VERSION if self.for_device else TICKET_FORMAT_VERSION
-        version = swarm_version if self.consortium is None else CONSORTIUM_TICKET_FORMAT_VERSION
-        if self.relays:
-            version |= RELAY_FLAG
-        body = _HEADER_STRUCT.pack(version, self.secret, self.inviter, self.last_day) + (self.consortium or b"")
-        if self.relays:
-            passes = [relay.to_bytes() for relay in self.relays]
-            body += bytes([len(passes)]) + b"".join(len(data).to_bytes(2) + data for data in passes)
-        body += encode_endpoints(self.endpoints)
-        return format_token(self.folder, body, _checksum)
+        kind = TicketKind.MEMBER if self.for_device else TicketKind.PROJECT
+        if self.consortium is not None:
+            kind = TicketKind.CONSORTIUM
+        relays = tuple(relay.to_bytes() for relay in self.relays)
+        return str(
+            TicketFields(
+                kind, self.folder, self.secret, self.inviter, self.last_day, self.endpoints, self.consortium, relays
+            )
+        )
 
     @classmethod
     def read(cls, text: str) -> "InvitationTicket":
@@ -100,44 +72,22 @@ class InvitationTicket:
         Raises:
             ConfigError: The text has no intact ticket, or has several tickets.
         """
-        tokens, damaged_labels = find_tokens(text, _checksum)
-        folder, body = tokens[0] if tokens else ("", b"")
-        if (count := len(tokens) + damaged_labels.count(folder.rpartition("-")[2])) > 1:
+        fields = TicketFields.read(text)
+        if fields.kind is TicketKind.LIGHT_DEVICE:
             raise ConfigError(
-                f"The text has {count} tickets, but each member needs exactly one.",
-                "Pass only this member's ticket, or start the other lines with #.",
+                "This ticket is for a light device or a reader, which does not become a member.",
+                "Pass it to swarmp2p.check_in(), or ask the founder for a member's ticket.",
             )
-        if len(body) <= _HEADER_STRUCT.size or folder != slugify_swarm_name(folder):
-            raise ConfigError(
-                "Invalid invitation ticket: the text is incomplete, mistyped or not a ticket.",
-                _DAMAGED_TICKET_HINT,
-            )
-        version, secret, inviter, last_day = _HEADER_STRUCT.unpack_from(body)
-        has_relays = bool(version & RELAY_FLAG)
-        version &= ~RELAY_FLAG
-        if version not in (TICKET_FORMAT_VERSION, CONSORTIUM_TICKET_FORMAT_VERSION, DEVICE_TICKET_FORMAT_VERSION):
-            raise ConfigError(
-                "This invitation ticket was created by a newer version of swarmp2p.",
-                "Upgrade swarmp2p on this machine.",
-            )
-        if public_key_from_peer_id(PEER_ID_PREFIX + inviter) is None:
-            raise ConfigError("Invalid invitation ticket: the inviter's public key is malformed.", _DAMAGED_TICKET_HINT)
-        rest = body[_HEADER_STRUCT.size :]
-        consortium = None
-        if version == CONSORTIUM_TICKET_FORMAT_VERSION:
-            consortium, rest = rest[:_CONSORTIUM_ID_BYTES], rest[_CONSORTIUM_ID_BYTES:]
-            if not rest:
-                raise ConfigError("Invalid invitation ticket: the inviter's address is missing.", _DAMAGED_TICKET_HINT)
+        if public_key_from_peer_id(PEER_ID_PREFIX + fields.inviter) is None:
+            raise ConfigError("Invalid invitation ticket: the inviter's public key is malformed.", DAMAGED_TICKET_HINT)
         try:
-            relays, rest = _read_passes(rest) if has_relays else ((), rest)
-            endpoints = decode_endpoints(rest)
+            relays = tuple(map(RelayPass.from_bytes, fields.relays))
         except ValueError:
-            raise ConfigError(
-                "Invalid invitation ticket: the inviter's host or port is malformed.", _DAMAGED_TICKET_HINT
-            ) from None
+            raise malformed_endpoint_error() from None
         return cls(
-            folder, secret, inviter, last_day, endpoints, consortium, version == DEVICE_TICKET_FORMAT_VERSION, relays
-        )
+            fields.label, fields.secret, fields.inviter, fields.last_day, fields.endpoints, fields.consortium,
+            fields.kind is TicketKind.MEMBER, relays,
+        )  # fmt: skip
 
     def store_routes(self, home: Path) -> None:
         """Add the inviter's addresses to a home's address book, and the ticket's relays unless they have been replaced."""
@@ -177,22 +127,6 @@ class InvitationTicket:
         if current_unix_day() > self.last_day and not is_own(folder):
             raise ConfigError("This invitation ticket has expired.", "Ask the person who invited you for a new ticket.")
         return folder
-
-
-def _read_passes(data: bytes) -> tuple[tuple[RelayPass, ...], bytes]:
-    """Return the passes at the start of `data` and the rest of it, or raise `ValueError`."""
-    if not data or not 1 <= data[0] <= MAX_RELAYS:
-        raise ValueError("the number of relays is invalid")
-    passes, rest = [], data[1:]
-    for _ in range(data[0]):
-        end = 2 + int.from_bytes(rest[:2])
-        passes.append(RelayPass.from_bytes(rest[2:end]))
-        rest = rest[end:]
-    return (*passes,), rest
-
-
-def _checksum(folder: str, body: bytes) -> bytes:
-    return hashlib.sha256(folder.encode() + body).digest()[:CHECKSUM_BYTES]
 
 
 def ticket_possession_hmac(secret: bytes, holder: Address) -> str:

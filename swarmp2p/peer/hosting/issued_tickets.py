@@ -15,6 +15,7 @@ from multiaddr.utils import is_wildcard
 
 from swarmp2p.common.identity import Key
 from swarmp2p.common.state_files import read_saved_command_state, update_command_state
+from swarmp2p.common.ticket_format import TICKET_SECRET_LENGTH_BYTES, slugify_swarm_name
 from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.types import Address
@@ -26,11 +27,9 @@ from swarmp2p.dataplane.network.addresses import (
     parse_listen_address,
 )
 from swarmp2p.peer.hosting.invitation_ticket import (
-    TICKET_SECRET_LENGTH_BYTES,
     TICKET_VALIDITY_DAYS,
     InvitationTicket,
     current_unix_day,
-    slugify_swarm_name,
     ticket_possession_hmac,
 )
 from swarmp2p.peer.hosting.node_settings import NodeSettings

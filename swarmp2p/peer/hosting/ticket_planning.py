@@ -46,16 +46,7 @@ def plan_ticket(
             f"The name {name!r} is taken. Names must be unique, ignoring case, and none can be {defaults.name!r}.",
             "Use a different name for each member.",
         )
-    for argument, kind, limit in (
-        ("max_weight", Integral, MAX_MEMBER_AGGREGATION_WEIGHT),
-        ("days", Real, MAX_MEMBERSHIP_DAYS),
-        ("ticket_days", Integral, MAX_TICKET_DAYS),
-    ):
-        if (value := options.get(argument)) is not None and not (isinstance(value, kind) and 0 < float(value) <= limit):
-            raise ConfigError(
-                f"Invalid value for `{argument}`: {value!r:.60}.",
-                f"Pass a positive {'integer' if kind is Integral else 'number'} of at most {limit:,}.",
-            )
+    require_valid_limits(**options)
     seat = options.get("seat")
     if seat is None:
         seat = old.seat if old else has_validators and lacks_seats(existing.values())
@@ -71,6 +62,19 @@ def plan_ticket(
         seat=bool(seat),
         has_own_days=not seat and (options.get("days") is not None or bool(old and not old.seat and old.has_own_days)),
     )
+
+
+def require_valid_limits(**options: Unpack[TicketKeywords]) -> None:
+    for argument, kind, limit in (
+        ("max_weight", Integral, MAX_MEMBER_AGGREGATION_WEIGHT),
+        ("days", Real, MAX_MEMBERSHIP_DAYS),
+        ("ticket_days", Integral, MAX_TICKET_DAYS),
+    ):
+        if (value := options.get(argument)) is not None and not (isinstance(value, kind) and 0 < float(value) <= limit):
+            raise ConfigError(
+                f"Invalid value for `{argument}`: {value!r:.60}.",
+                f"Pass a positive {'integer' if kind is Integral else 'number'} of at most {limit:,}.",
+            )
 
 
 def lacks_seats(tickets: Iterable[IssuedInvitationTicket]) -> bool:

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import trio
 
@@ -12,6 +12,9 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.contributions import Invitee
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.peer.events import EventBroadcaster
+
+if TYPE_CHECKING:
+    from swarmp2p.peer.devices.passes import DeviceHandler
 
 
 @dataclass(frozen=True)
@@ -66,6 +69,8 @@ class ExtensionHooks:
 
     checks: list[Callable[[str], object]] = field(default_factory=list)
     guards: list[Callable[[Work], AbstractAsyncContextManager[object]]] = field(default_factory=list)
+    device_routes: dict[str, "DeviceHandler"] = field(default_factory=dict)
+    device_servers: list[str] = field(default_factory=list)
     owns_weights: bool = False
     """Whether an extension loads models of its own into the learner, so that one round need not continue another."""
 

@@ -155,6 +155,13 @@ class TermsProposingLearner(Protocol):
         """Return any of `rounds`, `rule` and `min_updates`, in the form of a draft."""
 
 
+class ExtendingLearner(Protocol):
+    """A learner that is also an extension of its peer."""
+
+    def extend_peer(self, swarm: Any, /) -> None:
+        """Do what `Extension.start` does."""
+
+
 class SubprocessLearner(ABC):
     """The base of a proxy for a learner in another process, such as the members' shared training script.
 
@@ -216,6 +223,7 @@ class LearnerCapabilities:
     table_predictor = _OptionalMethod(TableLearner.table_predictor)
     forget_model = _OptionalMethod(RoundManagingLearner.forget_model)
     default_terms = _OptionalMethod(TermsProposingLearner.default_terms)
+    extend_peer = _OptionalMethod(ExtendingLearner.extend_peer)
 
     def __init__(self, learner: object) -> None:
         self._learner: Any = learner
@@ -342,9 +350,14 @@ class LearnerCapabilities:
         return getattr(self._learner, "only_evaluates", None) is True
 
     @property
+    def combines_updates(self) -> bool:
+        """Whether the learner passes on the training of others, which may be none, and limits its size itself."""
+        return getattr(self._learner, "combines_updates", None) is True
+
+    @property
     def should_change_weights(self) -> bool:
         """Whether weights that stay the same during training point to a mistake."""
-        return not (self.shares_statistics or self.only_evaluates)
+        return not (self.shares_statistics or self.only_evaluates or self.combines_updates)
 
     @property
     def trained_tensors(self) -> frozenset[str]:

@@ -1,0 +1,157 @@
+"""`check_in`, the one call of a light device or a reader."""
+
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from numbers import Real
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from safetensors.numpy import load
+
+from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
+from swarmp2p.device.client import DeviceClient
+from swarmp2p.device.differences import Arrays, as_arrays, encode_difference, flatten
+from swarmp2p.device.home import DeviceHome, read_device_ticket
+from swarmp2p.device.protocol import MIN_ROWS, MODEL_ROUTE, START_ROUTE
+
+if TYPE_CHECKING:
+    from swarmp2p.peer.learner import Learner
+
+MODEL_FILE = "model.safetensors"
+START_FILE = "start.safetensors"
+
+
+@dataclass(frozen=True, slots=True)
+class CheckIn:
+    """The result of `check_in`.
+
+    Attributes:
+        path: The downloaded model's safetensors file, which the next check-in replaces.
+        has_uploaded: Whether a gateway has stored the result of this check-in's training.
+        cid: The merged model's CID. Like the next two, it is None for a check-in with a learner.
+        training_round: The round that has produced the model.
+        release: The name of the model's release, if one was asked for.
+    """
+
+    path: Path
+    has_uploaded: bool = False
+    cid: str | None = None
+    training_round: int | None = None
+    release: str | None = None
+
+    def load_weights(self) -> dict[str, np.ndarray]:
+        """Read the downloaded model.
+
+        Returns:
+            NumPy arrays by name.
+        """
+        return load(self.path.read_bytes())
+
+
+def check_in(
+    ticket: str | None = None, *, home: str | Path, learner: "Learner | None" = None, which: str | None = None
+) -> CheckIn:
+    """Download the swarm's model, and with a learner, train it and upload the difference to a gateway.
+
+    The call blocks, and no connection stays open during or after the training. A transfer that has broken off resumes at
+    the next call. The learner ends with the swarm's weights, so it is ready to predict.
+
+    Args:
+        ticket: The result of the founder's `device_ticket` or `reader_ticket`. Only the first check-in needs it.
+        home: The directory in which the device keeps its key and its model.
+        learner: A `Learner` whose `weight` is its number of rows. With fewer than ten, it only receives the model.
+        which: Without a learner, "best", "latest", "release" for the newest release, or a release's name.
+
+    Returns:
+        The model, and whether an upload was stored.
+
+    Raises:
+        PeerUnreachable: If no member answers, or none has the model yet. Try again later.
+        InvitationRefused: If the ticket has expired, is revoked, belongs to another device, or does not allow training.
+        SchemaMismatch: If the learner does not fit the swarm's model.
+
+    Example:
+        ```python
+        swarmp2p.check_in(ticket, home="state", learner=learner)
+        ```
+    """
+    if learner is not None and which is not None:
+        raise ConfigError(
+            "A device always trains the newest model.", "Omit `which`, or omit `learner` to only download."
+        )
+    if not isinstance(which, str | None):
+        raise ConfigError(
+            f"Invalid value for `which`: {which!r:.60}.", 'Pass "best", "latest" or the name of a release.'
+        )
+    if not isinstance(ticket, str | None):
+        raise ConfigError(f"Invalid value for `ticket`: it is a {type(ticket).__name__}.", "Pass the ticket's text.")
+    fields = None if ticket is None else read_device_ticket(ticket)
+    with closing(DeviceHome(Path(home).expanduser().absolute(), fields)) as state:
+        client = DeviceClient(state)
+        if learner is not None:
+            return _train(client, learner, state.path / START_FILE)
+        path = state.path / MODEL_FILE
+        head = client.download(MODEL_ROUTE, path, which=which or "").head
+        return CheckIn(
+            path, cid=head.get("cid"), training_round=head.get("training_round"), release=head.get("release")
+        )
+
+
+def _train(client: DeviceClient, learner: "Learner", path: Path) -> CheckIn:
+    rows = _count_rows(learner)
+    client.upload()
+    description = client.download(START_ROUTE, path)
+    start = load(path.read_bytes())
+    _load_into(learner, start)
+    if rows < MIN_ROWS:
+        return CheckIn(path)
+    try:
+        learner.train(description.get("interval", int))
+        trained = flatten(as_arrays(_read_weights(learner)))
+    finally:
+        _load_into(learner, start)
+    if not np.isfinite(trained).all():
+        raise InvalidUpdate(
+            "Training has produced weights that are not finite, so nothing was uploaded.",
+            "Check the data for missing or infinite values, or lower the learning rate.",
+        )
+    client.keep_difference(encode_difference(trained, flatten(start)), description.get("id", str), rows)
+    return CheckIn(path, has_uploaded=client.upload())
+
+
+def _count_rows(learner: "Learner") -> int:
+    weight = getattr(learner, "weight", None)
+    rows = weight() if callable(weight) else weight
+    if not isinstance(rows, Real) or not 0 <= float(rows) < 2**32:
+        raise ConfigError(
+            f"The learner's `weight` is {rows!r:.60}, but a light device must know how many rows it trains on.",
+            "Give the learner an attribute `weight` with that number.",
+        )
+    return int(float(rows))
+
+
+def _read_weights(learner: "Learner") -> Mapping[str, Any]:
+    weights = learner.get_weights()
+    if not isinstance(weights, Mapping):
+        raise ConfigError(
+            f"The learner's get_weights() has returned a {type(weights).__name__}.",
+            "On a light device, return a dictionary of NumPy arrays or PyTorch tensors.",
+        )
+    return weights
+
+
+def _load_into(learner: "Learner", model: Arrays) -> None:
+    """Give the learner a copy of `model`, in the form of its own weights."""
+    own = _read_weights(learner)
+    for name in sorted(own.keys() | model.keys()):
+        local, shared = (
+            f"the shape {tuple(np.shape(each[name]))}" if name in each else "no such tensor" for each in (own, model)
+        )
+        if local != shared:
+            raise SchemaMismatch(
+                f"The learner does not fit the swarm's model. For {name!r:.80}, it has {local}, and the model {shared}.",
+                "Use the model of the gateways on this device.",
+            )
+    learner.set_weights({name: getattr(own[name], "new_tensor", np.array)(values) for name, values in model.items()})

@@ -1,0 +1,74 @@
+"""The TLS of libp2p with the standard library's `ssl`, because a light device cannot install py-libp2p.
+
+Each side has a self-signed certificate with an extension in which its secp256k1 key signs the certificate's key.
+"""
+
+import ssl
+from datetime import datetime
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
+from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
+
+_EXTENSION = x509.ObjectIdentifier("1.3.6.1.4.1.53594.1.1")
+_KEY_PREFIX = bytes.fromhex("042508021221")
+"""The DER and protobuf bytes that precede a compressed secp256k1 key in the extension."""
+_SIGNATURE_OFFSET = 2 + len(_KEY_PREFIX) + 33 + 2
+_ECDSA = ec.ECDSA(hashes.SHA256())
+
+
+def generate_secret() -> bytes:
+    return ec.generate_private_key(ec.SECP256K1()).private_numbers().private_value.to_bytes(32)
+
+
+def create_client_context(secret: bytes, private_folder: Path) -> ssl.SSLContext:
+    """Return a context that proves the key `secret`. It accepts any server, so follow it with `is_certificate_of`."""
+    own = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "libp2p")])
+    certificate = (
+        x509.CertificateBuilder(name, name, own.public_key(), 1, datetime(1970, 1, 1), datetime(2999, 12, 31))
+        .add_extension(x509.UnrecognizedExtension(_EXTENSION, _sign_key(secret, own.public_key())), critical=False)
+        .sign(own, hashes.SHA256())
+    )
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.set_alpn_protocols(["http/1.1"])
+    with TemporaryDirectory(dir=private_folder) as folder:  # `ssl` reads a key only from a file.
+        file = Path(folder, "certificate.pem")
+        key = own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        file.write_bytes(certificate.public_bytes(Encoding.PEM) + key)
+        context.load_cert_chain(file)
+    return context
+
+
+def is_certificate_of(der: bytes, public_key: bytes) -> bool:
+    """Return whether the compressed secp256k1 key `public_key` has signed the key of an untrusted certificate."""
+    try:
+        certificate = x509.load_der_x509_certificate(der)
+        binding = certificate.extensions.get_extension_for_oid(_EXTENSION).value.public_bytes()
+        member = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256K1(), public_key)
+        member.verify(binding[_SIGNATURE_OFFSET:], _describe_key(certificate.public_key()), _ECDSA)
+    except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.ExtensionNotFound, x509.DuplicateExtension):
+        return False
+    return True
+
+
+def _describe_key(certificate_key: CertificatePublicKeyTypes) -> bytes:
+    return b"libp2p-tls-handshake:" + certificate_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+
+
+def _sign_key(secret: bytes, certificate_key: CertificatePublicKeyTypes) -> bytes:
+    key = ec.derive_private_key(int.from_bytes(secret), ec.SECP256K1())
+    r, s = decode_dss_signature(key.sign(_describe_key(certificate_key), _ECDSA))
+    signature = encode_dss_signature(r, min(s, key.curve.group_order - s))  # libsecp256k1 accepts only the lower value.
+    public = key.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+    content = _KEY_PREFIX + public + bytes([4, len(signature)]) + signature
+    return bytes([0x30, len(content)]) + content

@@ -1,0 +1,109 @@
+"""The server for light devices and readers on a member's port (docs/reference/protocol/light-devices.md).
+
+It trades tickets for passes at the founder, and checks the pass of every other request. Extensions add routes. Only the
+founder and members with such routes serve merged models, because the others have not agreed to answer anyone but members.
+"""
+
+import logging
+from dataclasses import replace
+from http import HTTPStatus
+
+import trio
+
+from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
+from swarmp2p.core.errors import ConfigError, ContentUnavailable
+from swarmp2p.core.types import Address
+from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
+from swarmp2p.device.protocol import MODEL_ROUTE, PASS_ROUTE, ROUTE_PREFIX, VERSION, DeviceRefusal, Message
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.devices.merged_models import MergedModelDownloads
+from swarmp2p.peer.devices.passes import (
+    DEVICE_TICKETS_FILE,
+    NEW_TICKET_HINT,
+    RENEWABLE_PASS_DAYS,
+    DevicePass,
+    DeviceTickets,
+    read_signed_pass,
+    sign_pass,
+)
+
+_log = logging.getLogger(__name__)
+
+
+class DeviceDesk:
+    """The handler of all requests below `/device/` in one contract."""
+
+    def __init__(self, ctx: Context) -> None:
+        self._ctx = ctx
+        self._models = MergedModelDownloads(ctx.site.home.path, ctx.content.scratch)
+        self._deleted = ctx.site.roster.current.deleted
+        self._tickets: DeviceTickets | None = None
+        self._logged_errors: set[type[Exception]] = set()
+
+    async def answer(self, caller: Address, target: bytes, body: bytes) -> HttpResponse:
+        """Answer one request from the key `caller`. No request stops this member."""
+        try:
+            route = target.decode().removeprefix(ROUTE_PREFIX)
+            return HTTPStatus.OK, {}, (await self._answer(caller, route, Message.decode(body))).encode()
+        except DeviceRefusal as error:
+            refusal = error
+        except ValueError as error:
+            refusal = DeviceRefusal(HTTPStatus.BAD_REQUEST, f"The request is malformed: {error!s:.100}.")
+        except Exception as error:
+            if type(error) not in self._logged_errors:  # Devices must not be able to flood the log.
+                self._logged_errors.add(type(error))
+                _log.warning("Could not answer a light device: %.200r", error)
+            refusal = DeviceRefusal(HTTPStatus.SERVICE_UNAVAILABLE, "It has a local error, which its log describes.")
+        return refusal.status, {}, Message({"problem": refusal.problem, "hint": refusal.hint}).encode()
+
+    async def _answer(self, caller: Address, route: str, request: Message) -> Message:
+        hooks = self._ctx.extensions
+        if (version := request.get("version", int)) != VERSION:
+            raise DeviceRefusal(
+                HTTPStatus.BAD_REQUEST,
+                f"The device speaks version {version} of the exchange, and the swarm version {VERSION}.",
+                "Use the same release of swarmp2p on both sides.",
+            )
+        if route == PASS_ROUTE:
+            return Message({"pass": await self._trade_ticket(caller, request), "servers": hooks.device_servers})
+        founder = self._ctx.site.roster.founder
+        pass_ = read_signed_pass(Message(request.get("pass", dict)), founder, caller)
+        self._require_valid(pass_)
+        if route == MODEL_ROUTE and (self._ctx.store.me == founder or hooks.device_routes):
+            answer = await self._read_model(request)
+        elif (handler := hooks.device_routes.get(route)) is not None:
+            answer = await handler(pass_, request)
+        else:
+            raise DeviceRefusal(HTTPStatus.NOT_FOUND, "It is not a gateway.")
+        days_left = (pass_.expires - self._ctx.clock()) / SECONDS_PER_DAY
+        should_renew = pass_.is_renewable and days_left < RENEWABLE_PASS_DAYS / 2
+        return replace(answer, head={**answer.head, "servers": hooks.device_servers, "should_renew": should_renew})
+
+    def _require_valid(self, pass_: DevicePass) -> None:
+        if pass_.ticket in self._ctx.site.roster.current.revoked_tickets:
+            raise DeviceRefusal(HTTPStatus.FORBIDDEN, f"The founder has revoked {pass_.name}.", NEW_TICKET_HINT)
+        if pass_.expires <= self._ctx.clock():
+            raise DeviceRefusal(HTTPStatus.UNAUTHORIZED, f"The pass of {pass_.name} has expired.", NEW_TICKET_HINT)
+
+    async def _trade_ticket(self, caller: Address, request: Message) -> dict[str, object]:
+        ctx = self._ctx
+        home = ctx.site.home.path
+        if ctx.store.me != ctx.site.roster.founder or not (home / DEVICE_TICKETS_FILE).exists():
+            raise DeviceRefusal(HTTPStatus.FORBIDDEN, "This member has issued no such ticket.", NEW_TICKET_HINT)
+        secret = bytes.fromhex(request.get("secret", str))
+        tickets = self._tickets = self._tickets or await trio.to_thread.run_sync(DeviceTickets, home)
+        pass_ = await trio.to_thread.run_sync(tickets.trade, secret, caller, ctx.clock())
+        self._require_valid(pass_)
+        return sign_pass(pass_, ctx.site.key)
+
+    async def _read_model(self, request: Message) -> Message:
+        ctx = self._ctx
+        if (deleted := ctx.site.roster.current.deleted) != self._deleted:
+            self._deleted = deleted
+            self._models = MergedModelDownloads(ctx.site.home.path, ctx.content.scratch)
+        try:
+            return await self._models.read_piece(request)
+        except ConfigError as error:
+            raise DeviceRefusal(HTTPStatus.BAD_REQUEST, error.args[0], error.hint) from None
+        except (ContentUnavailable, FileNotFoundError):  # A newer model may just have replaced the file.
+            raise DeviceRefusal(HTTPStatus.SERVICE_UNAVAILABLE, "It has no such model yet.") from None

@@ -1,0 +1,64 @@
+"""A founder's tickets for light devices and readers. The functions block, and work whether or not a peer is running."""
+
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+
+from multiaddr import Multiaddr
+
+from swarmp2p.common.identity import Key
+from swarmp2p.common.ticket_format import TicketFields, TicketKind, slugify_swarm_name
+from swarmp2p.control.terms.roster import Roster
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.dataplane.network.addresses import host_and_port
+from swarmp2p.peer.devices.passes import DEVICE_TICKETS_FILE, DeviceTicket, DeviceTickets
+from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
+from swarmp2p.peer.hosting.ticket_planning import require_valid_limits
+from swarmp2p.peer.hosting.ticket_store import require_valid_member_name
+
+DEFAULT_MAX_ROWS = 1000
+"""The most rows that one device counts for. Devices state their own rows, and nobody can verify them."""
+DEFAULT_TICKET_DAYS = 365
+"""The days within which a device must first check in. It may be installed long after it was prepared."""
+
+
+def find_device_ticket(home: Path, name: str) -> DeviceTicket | None:
+    if not isinstance(name, str) or not (home / DEVICE_TICKETS_FILE).exists():
+        return None
+    with closing(DeviceTickets(home)) as tickets:
+        return tickets.find(name)
+
+
+def issue_device_ticket(
+    home: Path, roster: Roster, name: str, *, trains: bool, max_weight: int | None, days: float | None
+) -> DeviceTicket:
+    """Return the ticket with this name. A new one replaces one that has been revoked, or has expired unused."""
+    require_valid_member_name(name)
+    require_valid_limits(max_weight=max_weight, days=days)
+    limit = int(max_weight or DEFAULT_MAX_ROWS) if trains else 0
+    with closing(DeviceTickets(home)) as tickets:
+        old = tickets.find(name)
+        if (
+            old is None
+            or old.digest in roster.revoked_tickets
+            or (not old.holder and old.last_day < current_unix_day())
+        ):
+            return tickets.add(name, limit, days and float(days), current_unix_day() + DEFAULT_TICKET_DAYS)
+    if (
+        (old.name, old.max_weight > 0) != (name, trains)
+        or max_weight not in (None, old.max_weight)
+        or days not in (None, old.days)
+    ):
+        raise ConfigError(
+            f"The ticket of {old.name} has already been issued with other arguments.",
+            f"Use another name, or first call revoke({old.name!r}).",
+        )
+    return old
+
+
+def format_device_ticket(ticket: DeviceTicket, swarm_name: str, founder: Key, multiaddrs: Iterable[str]) -> str:
+    endpoints = tuple(host_and_port(Multiaddr(address)) for address in multiaddrs)
+    if not endpoints:
+        raise ConfigError("Light devices need an open port at the founder.", "Start the founder with `listen`.")
+    label = slugify_swarm_name(swarm_name)
+    return str(TicketFields(TicketKind.LIGHT_DEVICE, label, ticket.secret, founder.public, ticket.last_day, endpoints))

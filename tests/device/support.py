@@ -1,0 +1,68 @@
+"""A regression that light devices learn together, and real gateways on loopback."""
+
+from contextlib import contextmanager
+from queue import Queue
+
+import numpy as np
+
+from swarmp2p import BlockingSwarmPeer, Gateway
+
+TRUTH = np.array([3.0, -2.0, 0.5, 10.0], np.float32)
+
+
+def initial_model(size=TRUTH.size):
+    return {"w": np.zeros(size, np.float32), "count": np.zeros(1, np.int64)}
+
+
+class Regression:
+    """A device whose rows have only one of the columns, so that no device can learn the model alone."""
+
+    def __init__(self, column, rows=20):
+        self.weights, self.weight = initial_model(), rows
+        self.x = np.zeros((rows, TRUTH.size), np.float32)
+        self.x[:, column] = np.random.default_rng(column).normal(size=rows)
+
+    def train(self, interval):
+        for _ in range(interval):
+            self.weights["w"] -= 0.1 * self.x.T @ (self.x @ (self.weights["w"] - TRUTH)) / len(self.x)
+
+    def evaluate(self):
+        return None
+
+    def get_weights(self):
+        return self.weights
+
+    def set_weights(self, weights):
+        self.weights = weights
+
+
+class Shift(Regression):
+    """A device that adds a constant to every weight."""
+
+    def __init__(self, change, size=TRUTH.size, rows=20):
+        self.weights, self.weight, self.change = initial_model(size), rows, change
+
+    def train(self, interval):
+        self.weights["w"] += self.change
+
+
+class ObservedGateway(Gateway):
+    """A gateway whose test can wait for its models."""
+
+    def __init__(self, size=TRUTH.size):
+        super().__init__(initial_model(size))
+        self.models = Queue()
+
+    def set_weights(self, weights):
+        super().set_weights(weights)
+        self.models.put(weights["w"].copy())
+
+    def next_model(self):
+        return self.models.get(timeout=60)
+
+
+@contextmanager
+def found_gateway(home, gateway, members=1, **options):
+    options = {"listen": "127.0.0.1:0", "sync_interval": 5, "rounds": None} | options
+    with BlockingSwarmPeer.create(home=home, learner=gateway, members=members, **options) as peer:
+        yield peer

@@ -1,0 +1,314 @@
+"""Light devices and readers at real gateways on loopback."""
+
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from swarmp2p import (
+    BlockingSwarmPeer,
+    ConfigError,
+    FounderHome,
+    Gateway,
+    HomeLocked,
+    InvitationRefused,
+    PeerUnreachable,
+    SchemaMismatch,
+    check_in,
+    load_merged_model,
+)
+from swarmp2p.common.identity import Key
+from swarmp2p.common.ticket_format import TicketFields
+from swarmp2p.core.errors import InvalidUpdate
+from swarmp2p.device import client as client_module
+from swarmp2p.device.connection import Connection, Server
+from swarmp2p.device.home import DeviceHome
+from swarmp2p.device.protocol import DeviceRefusal, Message
+from swarmp2p.device.tls import create_client_context
+from swarmp2p.peer.devices import downloads
+from swarmp2p.peer.devices.passes import DevicePass, DeviceTickets, sign_pass
+from tests.device.support import TRUTH, ObservedGateway, Regression, Shift, found_gateway, initial_model
+
+pytestmark = pytest.mark.integration
+
+
+class Fleet:
+    """Devices that check in one at a time."""
+
+    def __init__(self, folder, founder, gateway):
+        self.folder, self.founder, self.gateway = folder, founder, gateway
+
+    def check_in(self, name, learner):
+        return check_in(self.founder.device_ticket(name), home=self.folder / name, learner=learner)
+
+    def train_round(self, learners):
+        for name, learner in learners.items():
+            assert self.check_in(name, learner).has_uploaded
+        return self.gateway.next_model()
+
+
+def open_fleet(folder, stack, size=TRUTH.size, **options):
+    gateway = ObservedGateway(size)
+    founder = stack.enter_context(found_gateway(folder / "gateway", gateway, **options))
+    return Fleet(folder, founder, gateway)
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def fleet(tmp_path, stack):
+    fleet = open_fleet(tmp_path, stack)
+    fleet.gateway.next_model()
+    return fleet
+
+
+@pytest.fixture(scope="module")
+def idle_fleet(tmp_path_factory):
+    """A fleet whose tests upload nothing."""
+    with ExitStack() as stack:
+        fleet = open_fleet(tmp_path_factory.mktemp("fleet"), stack)
+        fleet.gateway.next_model()
+        yield fleet
+
+
+def connect(fleet, name):
+    """Return a connection with the key of a device that has checked in, and that device's pass."""
+    with closing(DeviceHome(fleet.folder / name, None)) as home:
+        server = Server(home.ticket.inviter, home.ticket.endpoints)
+        return closing(Connection(server, create_client_context(home.secret, home.path))), home.load("pass").head
+
+
+def test_devices_that_are_online_one_at_a_time_learn_what_none_can_alone(tmp_path, stack):
+    fleet = open_fleet(tmp_path, stack, sync_interval=50)
+    fleet.gateway.next_model()
+    devices = {f"kiosk-{column}": Regression(column) for column in range(3)}
+    for _ in range(8):
+        model = fleet.train_round(devices)
+    assert model[:3] == pytest.approx(TRUTH[:3], rel=0.1)
+    fleet.check_in("kiosk-0", devices["kiosk-0"])
+    np.testing.assert_array_equal(devices["kiosk-0"].weights["w"], model)
+
+
+def test_a_revocation_and_a_rollback_reach_the_memory(fleet):
+    first = fleet.train_round({"a": Shift(1), "b": Shift(1), "c": Shift(2.5)})
+    assert first == pytest.approx(1.5)
+    next(fleet.founder.models("latest"))
+    fleet.founder.release("v1", "latest")
+    assert fleet.founder.revoke("c").state == "done"
+    with pytest.raises(InvitationRefused, match="has revoked c"):
+        check_in(home=fleet.folder / "c", learner=Shift(1))
+    momentum, memory, news = 0.75, 1, 2 / 3
+    second = fleet.train_round({"a": Shift(1), "b": Shift(1), "d": Shift(2)})
+    assert second == pytest.approx(first + momentum + memory + news)
+    fleet.check_in("e", Shift(2))
+    fleet.founder.roll_back("v1")
+    assert fleet.gateway.next_model() == pytest.approx(first)
+    assert fleet.train_round({name: Shift(-1) for name in "abd"}) == pytest.approx(first - 1)
+
+
+def test_transfers_resume_and_an_acknowledged_upload_survives_a_restart(tmp_path, monkeypatch):
+    size = 3000
+    monkeypatch.setattr(downloads, "DOWNLOAD_PIECE_BYTES", 4000)
+    monkeypatch.setattr(client_module, "UPLOAD_PIECE_BYTES", 1000)
+    ask, requests = Connection.ask, []
+
+    def ask_over_a_bad_link(connection, route, head, payload=b""):
+        requests.append((route, head.get("at")))
+        if requests[-1] in (("start", 8000), ("upload", 2000)) and requests.count(requests[-1]) == 1:
+            raise ConnectionError("the link is down")
+        return ask(connection, route, head, payload)
+
+    with ExitStack() as stack, monkeypatch.context() as patched:
+        fleet = open_fleet(tmp_path, stack, size)
+        fleet.gateway.next_model()
+        patched.setattr(Connection, "ask", ask_over_a_bad_link)
+        for _ in range(2):
+            with pytest.raises(PeerUnreachable, match="the link is down"):
+                fleet.check_in("a", Shift(3, size))
+        fleet.check_in("a", Shift(0, size, rows=0))
+        assert [at for route, at in requests if route == "start"][:5] == [0, 4000, 8000, 8000, 12000]
+        assert [at for route, at in requests if route == "upload"] == [0, 1000, 2000, 0, 2000, 3000]
+        port = TicketFields.read(fleet.founder.device_ticket("a")).endpoints[0][1]
+    with ExitStack() as stack:
+        fleet = open_fleet(tmp_path, stack, size, listen=f"127.0.0.1:{port}")
+        fleet.gateway.next_model()
+        assert fleet.train_round({"b": Shift(1.5, size), "c": Shift(1.5, size)}) == pytest.approx(2)
+
+
+def test_a_device_moves_to_another_gateway_and_counts_once(tmp_path, stack):
+    fleet = open_fleet(tmp_path, stack, members=2)
+    second = ObservedGateway()
+    ticket = fleet.founder.ticket("second")
+    stack.enter_context(BlockingSwarmPeer.join(ticket, home=tmp_path / "second", learner=second, listen="127.0.0.1:0"))
+    for gateway in (fleet.gateway, second):
+        gateway.next_model()
+    fleet.check_in("a", Shift(1))
+    with closing(DeviceHome(tmp_path / "a", None)) as home:
+        own = home.load("gateway").payload
+
+    def connect_unless_own(server, context):
+        if server.key == own:
+            raise ConnectionError("it is lost")
+        return Connection(server, context)
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(client_module, "Connection", connect_unless_own)
+        for change in (2, 3, 4):
+            assert fleet.check_in("a", Shift(change)).has_uploaded
+        fleet.gateway.next_model(), second.next_model()
+        fleet.gateway.next_model(), second.next_model()
+    assert sorted(gateway._memory.count_rows() for gateway in (fleet.gateway, second)) == [0, 20]
+
+
+def test_a_reader_gets_merged_models_and_releases_in_a_swarm_without_gateways(tmp_path, stack):
+    options = {"home": tmp_path / "founder", "learner": Shift(1), "members": 1, "rounds": None, "listen": "127.0.0.1:0"}
+    founder = stack.enter_context(BlockingSwarmPeer.create(**options, every=3600))
+    next(founder.models("latest"))
+    ticket = FounderHome(options["home"]).reader_ticket("service")
+    founder.release("v1", "latest")
+    release = next(founder.models("release"))
+    for which in ("latest", "v1", "release"):
+        result, expected = (
+            check_in(ticket, home=tmp_path / "reader", which=which),
+            load_merged_model(options["home"], which),
+        )
+        assert (result.cid, result.training_round, result.release) == (str(release.cid), 1, expected.release)
+        np.testing.assert_equal(result.load_weights(), expected.weights)
+    with pytest.raises(ConfigError, match=r"no such model or release.*v1"):
+        check_in(home=tmp_path / "reader", which="v2")
+    with pytest.raises(PeerUnreachable, match="not a gateway"):
+        check_in(founder.device_ticket("kiosk"), home=tmp_path / "kiosk", learner=Shift(1))
+
+
+def test_few_rows_and_diverged_weights_are_not_uploaded(idle_fleet):
+    few = Shift(1, rows=9)
+    few.weights["w"] += 7
+    assert not idle_fleet.check_in("few", few).has_uploaded
+    assert not few.weights["w"].any()
+    with pytest.raises(InvalidUpdate, match="not finite"):
+        idle_fleet.check_in("diverged", Shift(np.nan))
+    assert idle_fleet.gateway._memory.count_rows() == 0
+
+
+def test_mistakes_name_their_cause(idle_fleet, tmp_path):
+    founder = idle_fleet.founder
+    ticket = founder.device_ticket("careless")
+    with pytest.raises(SchemaMismatch, match=r"'w', it has the shape \(5,\), and the model the shape \(4,\)"):
+        check_in(ticket, home=tmp_path / "a", learner=Shift(1, size=5))
+    with pytest.raises(InvitationRefused, match="used by another device"):
+        check_in(ticket, home=tmp_path / "b")
+    with pytest.raises(ConfigError, match="belongs to another ticket"):
+        check_in(founder.device_ticket("other"), home=tmp_path / "a")
+    with pytest.raises(ConfigError, match="Pass the device's ticket"):
+        check_in(home=tmp_path / "c")
+    with pytest.raises(ConfigError, match=r"Pass it to join\(\)"):
+        check_in(founder.ticket("member"), home=tmp_path / "c")
+    with (
+        pytest.raises(ConfigError, match=r"check_in\(\)"),
+        BlockingSwarmPeer.join(ticket, home=tmp_path / "d", learner=Shift(1)),
+    ):
+        pass
+    with closing(DeviceHome(tmp_path / "a", None)), pytest.raises(HomeLocked):
+        check_in(home=tmp_path / "a")
+    with pytest.raises(ConfigError, match="A member has the name"):
+        founder.device_ticket("member")
+    with pytest.raises(ConfigError, match="other arguments"):
+        founder.reader_ticket("careless")
+    with pytest.raises(ConfigError, match="batch normalization"):
+        Gateway(initial_model() | {"norm.running_var": np.ones(2, np.float32)})
+
+
+def test_a_device_sends_nothing_to_a_server_with_another_key(idle_fleet, tmp_path):
+    ticket = replace(TicketFields.read(idle_fleet.founder.device_ticket("wary")), inviter=Key.generate().public)
+    with pytest.raises(PeerUnreachable, match="has another key"):
+        check_in(str(ticket), home=tmp_path)
+
+
+def test_invalid_passes_and_uploads_are_refused_and_the_gateway_keeps_serving(idle_fleet):
+    fleet = idle_fleet
+    fleet.check_in("honest", Shift(0, rows=0))
+    with pytest.raises(InvitationRefused, match="reader's ticket"):
+        check_in(fleet.founder.reader_ticket("reader"), home=fleet.folder / "reader", learner=Shift(1))
+    passes = {}
+    for name in ("honest", "reader"):
+        connection, passes[name] = connect(fleet, name)
+        connection.thing.close()
+    own = DevicePass(**passes["honest"]["fact"])
+    upload = {
+        "pass": passes["honest"],
+        "id": "0" * 64,
+        "start": fleet.gateway._start.id,
+        "rows": 10,
+        "sequence": 0,
+        "at": 0,
+    }
+    for name, changes, payload, status in [
+        ("honest", {"pass": sign_pass(own, Key.generate())}, b"x", 403),
+        ("honest", {"pass": passes["reader"]}, b"x", 403),
+        (
+            "honest",
+            {"pass": {**passes["honest"], "fact": {**passes["honest"]["fact"], "max_weight": 10**6}}},
+            b"x",
+            403,
+        ),
+        ("honest", {"pass": sign_pass(replace(own, expires=1), fleet.gateway._swarm.key)}, b"x", 401),
+        ("reader", {"pass": passes["reader"]}, b"x", 403),
+        ("honest", {"rows": 9}, b"x", 400),
+        ("honest", {"rows": "10"}, b"x", 400),
+        ("honest", {"at": -1}, b"x", 400),
+        ("honest", {"version": 2}, b"x", 400),
+        ("honest", {"start": "1" * 64}, b"x", 409),
+        ("honest", {}, bytes(9), 400),
+        ("honest", {}, bytes(8), 400),
+    ]:
+        with connect(fleet, name)[0] as connection, pytest.raises(DeviceRefusal) as refusal:
+            connection.ask("upload", upload | changes, payload)
+        assert refusal.value.status == status, changes
+    with connect(fleet, "honest")[0] as connection, pytest.raises(ConnectionError):
+        connection.ask("upload", upload, bytes(1 << 20))
+    assert fleet.gateway._memory.count_rows() == 0
+    assert fleet.check_in("honest", Shift(0, rows=0)).load_weights().keys() == {"w", "count"}
+
+
+def test_an_expired_pass_is_renewed(idle_fleet):
+    fleet = idle_fleet
+    fleet.check_in("returning", Shift(0, rows=0))
+    with closing(DeviceHome(fleet.folder / "returning", None)) as home:
+        expired = replace(DevicePass(**home.load("pass").head["fact"]), expires=1)
+        home.save("pass", Message(sign_pass(expired, fleet.gateway._swarm.key)))
+    assert fleet.check_in("returning", Shift(0, rows=0)).path.exists()
+
+
+def test_a_ticket_limits_its_first_use_and_may_limit_its_pass(tmp_path):
+    day = 86_400
+    with closing(DeviceTickets(tmp_path)) as tickets:
+        late, limited, open_ended = (
+            tickets.add(name, 10, days, 5) for name, days in {"a": 1, "b": 2, "c": None}.items()
+        )
+        with pytest.raises(DeviceRefusal, match="expired unused"):
+            tickets.trade(late.secret, b"a", 6 * day)
+        assert [tickets.trade(limited.secret, b"b", now * day).expires / day for now in (5, 100)] == [7, 7]
+        assert [tickets.trade(open_ended.secret, b"c", now * day).expires / day for now in (5, 100)] == [370, 465]
+
+
+def test_a_device_imports_only_numpy_safetensors_and_cryptography():
+    program = (
+        "import sys; known = {*sys.modules}; from swarmp2p import check_in; "
+        "print(*{name.partition('.')[0] for name in sys.modules.keys() - known} - sys.stdlib_module_names)"
+    )
+    imported = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True
+    ).stdout.split()
+    assert {name for name in imported if not name.startswith("_")} == {
+        "swarmp2p",
+        "numpy",
+        "safetensors",
+        "cryptography",
+    }

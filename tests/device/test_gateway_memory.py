@@ -1,0 +1,186 @@
+"""A gateway's memory gives the right step, keeps what it has acknowledged, and stays within its limit."""
+
+import hashlib
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from swarmp2p.apps.gateway import memory as memory_module
+from swarmp2p.apps.gateway.memory import GatewayMemory, Upload
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.device.differences import count_difference_bytes, decode_difference, encode_difference
+from swarmp2p.device.protocol import DeviceRefusal
+
+SIZE = 300
+BYTES = count_difference_bytes(SIZE)
+
+
+def open_memory(folder, places=100):
+    memory = GatewayMemory(folder / "memory", SIZE, places * BYTES)
+    memory.add_start("start")
+    return memory
+
+
+@pytest.fixture
+def memory(tmp_path):
+    with closing(open_memory(tmp_path)) as memory:
+        yield memory
+
+
+def encode(change):
+    return encode_difference(np.full(SIZE, change, np.float32), np.zeros(SIZE, np.float32))
+
+
+def describe(device, data, rows=10, sequence=0, start="start"):
+    return Upload(device, hashlib.sha256(data).hexdigest(), start, rows, sequence)
+
+
+def leave(memory, device, change, round_="1", **fields):
+    data = encode(change)
+    assert memory.receive(describe(device, data, **fields), 0, data, round_) == BYTES
+
+
+def step(memory, round_="1"):
+    return pytest.approx(memory.take_step(round_).change.mean(), rel=1e-5, abs=1e-6)
+
+
+def test_a_difference_keeps_the_coefficient_of_an_unscaled_column():
+    change = np.tile(np.array([1, -1, 0, 0.00005], np.float32), SIZE // 4)
+    assert decode_difference(encode_difference(change, np.zeros_like(change)), SIZE) == pytest.approx(change, rel=0.25)
+
+
+def test_sleeping_devices_keep_their_pull(memory):
+    leave(memory, "day", 1, rows=30)
+    leave(memory, "night", 2, rows=10)
+    assert step(memory) == 1.25
+    assert step(memory) == 1.25
+    leave(memory, "night", 1.5, rows=10)
+    assert step(memory) == 1.25 + (1.5 - 2)
+    assert step(memory) == 1.125
+
+
+def test_a_device_counts_once_however_often_it_uploads(memory):
+    for change in (5, 1, 1):
+        leave(memory, "a", change)
+    leave(memory, "b", 2)
+    assert step(memory) == 1.5
+    leave(memory, "a", 1)
+    assert memory.take_step("2").heard == 0
+
+
+@pytest.mark.parametrize("broken", [-100, 1e37])
+def test_a_broken_device_is_clipped_to_three_times_the_median(memory, broken):
+    for device, change in enumerate((1, 1, 1, broken)):
+        leave(memory, str(device), change)
+    taken = memory.take_step("1")
+    assert taken.change == pytest.approx((3 + 3 * np.sign(broken)) / 4, abs=1e-5)
+    assert (taken.heard, taken.clipped, taken.rows) == (4, 1, 40)
+
+
+def test_an_upload_resumes_and_everything_survives_a_restart(tmp_path):
+    data = encode(4)
+    upload = describe("slow", data)
+    with closing(open_memory(tmp_path)) as memory:
+        leave(memory, "applied", 2)
+        memory.take_step("1")
+        leave(memory, "waiting", 3)
+        assert memory.receive(upload, 0, data[:100], "1") == 100
+    with closing(open_memory(tmp_path)) as memory:
+        assert memory.receive(upload, 0, data[:50], "2") == 100
+        assert memory.receive(upload, 100, data[100:], "2") == BYTES
+        assert step(memory, "2") == 2 + 3.5
+
+
+@pytest.mark.parametrize(
+    ("data", "id_"),
+    [
+        (encode(1) + b"x", None),
+        (b"", None),
+        (np.float32("nan").tobytes() + encode(1)[4:], None),
+        (np.float32("inf").tobytes() + encode(1)[4:], None),
+        (encode(1), "0" * 64),
+    ],
+    ids=["oversized", "empty", "NaN", "infinite", "other hash"],
+)
+def test_a_malformed_upload_is_refused_and_replaces_nothing(memory, data, id_):
+    leave(memory, "a", 2)
+    upload = describe("a", data)
+    with pytest.raises(ValueError, match="difference"):
+        memory.receive(upload._replace(id=id_ or upload.id), 0, data, "1")
+    assert step(memory) == 2
+
+
+def test_a_cleared_memory_has_no_trace_and_refuses_late_differences(tmp_path, memory):
+    data = encode_difference(np.random.default_rng(0).normal(size=SIZE).astype(np.float32), np.zeros(SIZE, np.float32))
+    memory.receive(describe("a", data), 0, data, "1")
+    memory.take_step("1")
+    assert any(data[-40:] in file.read_bytes() for file in tmp_path.iterdir())
+    memory.clear()
+    assert not any(data[-40:] in file.read_bytes() for file in tmp_path.iterdir())
+    with pytest.raises(DeviceRefusal, match="does not continue"):
+        leave(memory, "a", 1)
+    assert step(memory) == 0
+
+
+def test_revoked_and_long_silent_devices_are_forgotten(memory, monkeypatch):
+    monkeypatch.setattr(memory_module, "MAX_AGE", 2)
+    for device, change in {"revoked": 1, "silent": 2, "active": 3}.items():
+        leave(memory, device, change)
+    assert step(memory) == 2
+    memory.forget(revoked={"revoked"})
+    leave(memory, "active", 4)
+    assert step(memory) == 2.5 + 1
+    assert step(memory) == 3
+    assert step(memory) == 4
+
+
+def test_a_moved_device_never_counts_at_both_gateways(tmp_path, memory):
+    (tmp_path / "new").mkdir()
+    with closing(open_memory(tmp_path / "new")) as new:
+        leave(memory, "a", 1)
+        leave(new, "a", 1, round_="7", sequence=1)
+        assert (step(memory, "7"), step(new, "7")) == (1, 0)
+        for gateway, other in ((memory, new), (new, memory)):
+            gateway.forget(moved=other.list_moved_devices())
+        assert (step(memory, "8"), step(new, "8")) == (0, 1)
+
+
+def test_a_full_memory_forgets_the_oldest_device_but_no_waiting_difference(tmp_path):
+    with closing(open_memory(tmp_path, places=3)) as memory:
+        for device in (1, 2, 3):
+            leave(memory, str(device), device)
+        with pytest.raises(DeviceRefusal, match="full"):
+            leave(memory, "4", 4)
+        assert step(memory) == 2
+        leave(memory, "4", 4)
+        memory.take_step("2")
+        assert step(memory) == 3
+    with pytest.raises(ConfigError, match="max_bytes"):
+        open_memory(tmp_path, places=2)
+
+
+@pytest.mark.parametrize(("known", "needed"), [(0, 3), (4, 3), (12, 6), (50, 10)])
+def test_a_step_waits_for_enough_devices(memory, known, needed):
+    for device in range(known):
+        leave(memory, str(device), 1)
+    memory.take_step("1")
+    for device in range(needed):
+        assert not memory.has_enough_news()
+        leave(memory, str(device), 2)
+    assert memory.has_enough_news()
+
+
+def test_only_a_lone_device_or_a_long_wait_starts_a_step_early(memory, monkeypatch):
+    for change in (1, 2, 3):
+        assert not memory.has_enough_news()
+        leave(memory, "a", change)
+    assert memory.has_enough_news()
+    for device in "bc":
+        leave(memory, device, 1)
+    memory.take_step("1")
+    for change in (4, 5, 6):
+        leave(memory, "a", change)
+    assert not memory.has_enough_news()
+    monkeypatch.setattr(memory_module, "MAX_WAIT_SECONDS", -1)
+    assert memory.has_enough_news()
