@@ -5,7 +5,9 @@ import zlib
 from contextlib import ExitStack
 from hashlib import sha256
 
+import numpy as np
 import pytest
+from safetensors.numpy import load
 
 from interop.support.cli_runner import Site, edit, run_in_process, tickets_of, wait_until
 from interop.support.study_sites import Consortium
@@ -13,6 +15,7 @@ from swarmp2p.common.file_names import CONTINUATION_PROPOSAL_FILE
 from swarmp2p.common.home import key_of
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.ml.merge.masked_grid import FRACTION_SUFFIX
 from swarmp2p.peer.files.saved_models import list_saved_models
 from swarmp2p.programs.study_run import RoundLog
 from swarmp2p.studies.results.run_folder import RunFolder
@@ -93,6 +96,14 @@ def has_header(file, digest):
     return sha256(file[: 8 + int.from_bytes(file[:8], "little")]).digest() == digest
 
 
+def contains_any(data, prints):
+    """Compare only where three bytes match, because a search for each of the prints would take minutes."""
+    is_start = np.zeros(1 << 24, bool)
+    is_start[[int.from_bytes(each[:3], "little") for each in prints]] = True
+    words = np.ndarray(len(data) - 3, "<u4", data, strides=1)
+    return any(data[at : at + BIAS_BYTES] in prints for at in np.flatnonzero(is_start[words & 0xFFFFFF]))
+
+
 def test_four_sites_train_a_network_and_lose_two(tmp_path):
     with Project(tmp_path, ["north", "south", "east", "west"], "torch") as project:
         edit(
@@ -148,13 +159,15 @@ def test_four_sites_train_a_network_and_lose_two(tmp_path):
         files = {name: project.home_files(name) for name in project.sites}
         for author, site in project.sites.items():
             trained = (site.folder / "results/trained").read_bytes()
-            prints = re.findall(rb"(?s).{%d}" % BIAS_BYTES, trained)
-            holders = {name for name in files if any(each in file for file in files[name] for each in prints)}
+            prints = set(re.findall(rb"(?s).{%d}" % BIAS_BYTES, trained))
+            holders = {name for name in files if contains_any(b"".join(files[name]), prints)}
             assert holders == {author}
         updates = [file for file in files["south"] if has_header(file, terms.update_schema)]
         assert len(updates) > 2 * ROUNDS
         for update in updates:
-            values = update[8 + int.from_bytes(update[:8], "little") :]
+            # In a round without fractions, their tensors are all zero.
+            used = (each for name, each in load(update).items() if each.any() or not name.endswith(FRACTION_SUFFIX))
+            values = b"".join(each.tobytes() for each in used)
             assert len(zlib.compress(values)) > 0.99 * len(values)
 
 
