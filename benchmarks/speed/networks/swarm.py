@@ -6,6 +6,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import time
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import ExitStack, closing
@@ -20,6 +21,8 @@ from benchmarks.support.processes import Processes, cpu_seconds
 
 PROGRAM = Path(__file__).with_name("member.py")
 PORT = 4001
+SLOW_ROUND_SECONDS = 10
+"""The duration from which the end of a round is printed, so that a slow run does not look stuck."""
 
 
 def measure_swarm(hosts: Hosts, trial: Trial) -> Measurement:
@@ -59,7 +62,11 @@ def measure_swarm(hosts: Hosts, trial: Trial) -> Measurement:
         # Members begin to exit during the last round, so it counts only if it is the only timed one.
         sampled_rounds = WARM_UP_ROUNDS, max(trial.rounds - 1, WARM_UP_ROUNDS + 1)
         for count in range(1, trial.rounds + 2):
-            members.wait(f"swarmp2p's round {min(count, trial.rounds)}", partial(_have_reported, members, count))
+            step = f"swarmp2p's round {count}" if count <= trial.rounds else "swarmp2p's shutdown"
+            started_at = time.monotonic()
+            members.wait(step, partial(_have_reported, members, count))
+            if (seconds := time.monotonic() - started_at) > SLOW_ROUND_SECONDS:
+                print(f"{step} took {seconds:.1f} s{', with the start' if count == 1 else ''}.", file=sys.stderr)
             if count in sampled_rounds:
                 samples.append([{**hosts.read_counters(i), "cpu": cpu_seconds([pid])} for i, pid in enumerate(pids)])
         usage = [
