@@ -121,14 +121,16 @@ def _train(client: DeviceClient, learner: "Learner", path: Path) -> CheckIn:
     return CheckIn(path, has_uploaded=client.upload())
 
 
-def _count_rows(learner: "Learner") -> int:
-    weight = getattr(learner, "weight", None)
+def _count_rows(learner: Any) -> int:
+    """Read the learner's `weight`, which is optional for a peer, but required here."""
+    hint = "Give the learner an attribute `weight` with the number of rows that it trains on."
+    try:
+        weight = learner.weight
+    except AttributeError as error:
+        raise ConfigError("A light device's learner needs a `weight`.", hint) from error
     rows = weight() if callable(weight) else weight
     if not isinstance(rows, Real) or not 0 <= float(rows) < 2**32:
-        raise ConfigError(
-            f"The learner's `weight` is {rows!r:.60}, but a light device must know how many rows it trains on.",
-            "Give the learner an attribute `weight` with that number.",
-        )
+        raise ConfigError(f"The learner's `weight` is {rows!r:.60}, which is not a number of rows.", hint)
     return int(float(rows))
 
 

@@ -202,6 +202,8 @@ def test_mistakes_name_their_cause(idle_fleet, tmp_path):
     ticket = founder.device_ticket("careless")
     with pytest.raises(SchemaMismatch, match=r"'w', it has the shape \(5,\), and the model the shape \(4,\)"):
         check_in(ticket, home=tmp_path / "a", learner=Shift(1, size=5))
+    with pytest.raises(ConfigError, match="needs a `weight`"):
+        check_in(home=tmp_path / "a", learner=object())
     with pytest.raises(InvitationRefused, match="used by another device"):
         check_in(ticket, home=tmp_path / "b")
     with pytest.raises(ConfigError, match="belongs to another ticket"):
