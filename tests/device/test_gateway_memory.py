@@ -66,7 +66,7 @@ def test_a_device_counts_once_however_often_it_uploads(memory):
     leave(memory, "b", 2)
     assert step(memory) == 1.5
     leave(memory, "a", 1)
-    assert memory.take_step("2").heard == 0
+    assert not memory.take_step("2").heard
 
 
 @pytest.mark.parametrize("broken", [-100, 1e37])
@@ -75,7 +75,7 @@ def test_a_broken_device_is_clipped_to_three_times_the_median(memory, broken):
         leave(memory, str(device), change)
     taken = memory.take_step("1")
     assert taken.change == pytest.approx((3 + 3 * np.sign(broken)) / 4, abs=1e-5)
-    assert (taken.heard, taken.clipped, taken.rows) == (4, 1, 40)
+    assert (taken.heard, taken.clipped, taken.rows) == ({"0", "1", "2", "3"}, {"3"}, 40)
 
 
 def test_an_upload_resumes_and_everything_survives_a_restart(tmp_path):

@@ -118,7 +118,9 @@ class Gateway:
         self._velocity = step.change if self._velocity is None else MOMENTUM * self._velocity + step.change
         self._weights = add_flattened(self._weights, self._velocity)
         self._stepped_rows = step.rows
-        _log.info("Combined the differences of %d devices, of which %d were clipped", step.heard, step.clipped)
+        _log.info(
+            "Combined the differences of %d devices, of which %d were clipped", len(step.heard), len(step.clipped)
+        )
 
     def evaluate(self) -> Mapping[str, float] | None:
         """Call the argument `evaluate`.

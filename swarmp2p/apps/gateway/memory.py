@@ -74,12 +74,15 @@ class Upload(NamedTuple):
 
 
 class Step(NamedTuple):
-    """The change of the flattened weights, the rows of all remembered devices, and the counts of this step's devices."""
+    """The change of the flattened weights, the rows of all remembered devices, and the devices of this step.
+
+    `heard` and `clipped` name devices as `Upload.device` does. Each clipped device is also among those that were heard.
+    """
 
     change: np.ndarray
     rows: int
-    heard: int
-    clipped: int
+    heard: frozenset[str]
+    clipped: frozenset[str]
 
 
 class GatewayMemory(SqliteStoreBase):
@@ -283,7 +286,9 @@ class GatewayMemory(SqliteStoreBase):
             (all_rows,) = db.execute("SELECT total(rows) FROM differences WHERE state = ?", (APPLIED,)).fetchone()
             new_rows = sum(rows for _, _, rows, _ in news)
             change = before / max(1, earlier_rows) + (self._sum_applied(db) - before) / max(1, new_rows)
-        return Step(change.astype(np.float32), int(all_rows), len(news), sum(norm > limit for *_, norm in news))
+        heard = frozenset(device for _, device, _, _ in news)
+        clipped = frozenset(device for _, device, _, norm in news if norm > limit)
+        return Step(change.astype(np.float32), int(all_rows), heard, clipped)
 
     def _choose_limit(self, db: sqlite3.Connection) -> float:
         """The lower median keeps one broken device of two from setting the limit."""
