@@ -15,7 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors.numpy import save_file
 
-from swarmp2p.adapters.row_minimum import RowMinimum, RowReport
+if TYPE_CHECKING:
+    from swarmp2p.adapters.row_minimum import RowReport
 
 if TYPE_CHECKING or __package__:
     from .readings_file import ReadingsFile, Table
@@ -101,7 +102,7 @@ class MachineState:
         self._is_scaling_fixed = os.environ.get("UNSCALED_MODEL") == "yes"
         if self._is_scaling_fixed:
             del self._model["center"], self._model["scale"]
-        self._row_minimum = RowMinimum(send_small_groups=os.environ.get("SEND_SMALL_GROUPS") == "yes")
+        self._sends_small_groups = os.environ.get("SEND_SMALL_GROUPS") == "yes"
         self._position = 0
         self._table = self._training = self._validation = np.empty((0, NUM_SENSORS + 1))
         self.data_version = 0
@@ -128,9 +129,11 @@ class MachineState:
         self._reload()
         return len(self._training)
 
-    def report_rows(self) -> RowReport:
+    def report_rows(self) -> "RowReport":
         """Return the number of training readings. The peer sends no update from so few that it would reveal them."""
-        report = self._row_minimum.report(len(self._training))
+        from swarmp2p.adapters.row_minimum import RowMinimum  # Only a peer calls this, and a light device lacks it.
+
+        report = RowMinimum(self._sends_small_groups).report(len(self._training))
         return report._replace(consent_hint="To consent to that, set SEND_SMALL_GROUPS=yes in node.conf.")
 
     def train(self, interval: int) -> None:

@@ -2,7 +2,6 @@
 
 import logging
 import sys
-import traceback
 from collections.abc import Mapping
 from importlib import import_module
 from typing import Any, NoReturn
@@ -13,8 +12,9 @@ from swarmp2p.cli.console import configure_logging, echo
 from swarmp2p.cli.gc_tuning import reduce_gc_frequency
 from swarmp2p.cli.lazy_imports import install_lazy_modules
 from swarmp2p.common.platform_support import WINDOWS_ERROR, describe_missing_c_extensions
-from swarmp2p.common.tracebacks import strip_library_frames, unwrapped
-from swarmp2p.core.errors import LearnerFailed, SwarmError, hide_secrets
+from swarmp2p.common.tracebacks import unwrapped
+from swarmp2p.common.user_code import print_user_traceback
+from swarmp2p.core.errors import SwarmError, hide_secrets
 from swarmp2p.core.version import VERSION
 
 _HELP_ALL_KEY = "swarmp2p.help_all"
@@ -196,13 +196,7 @@ def main() -> None:
         echo("Aborted." if is_declined else "Interrupted.", err=True)
         sys.exit(130)
     except SwarmError as error:
-        cause = error.__cause__
-        if (
-            isinstance(error, LearnerFailed)
-            and cause
-            and (isinstance(cause, SyntaxError) or strip_library_frames(cause.__traceback__))
-        ):
-            traceback.print_exception(cause)
+        print_user_traceback(error)
         _exit_with_error(str(error))
     except BrokenPipeError:
         sys.exit(1)

@@ -13,6 +13,7 @@ from click.core import ParameterSource
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
+from swarmp2p.cli.light_device import is_light, refuse_peer_options
 from swarmp2p.cli.signing import print_result
 from swarmp2p.cli.swarm_selection import is_project, require_existing_home
 from swarmp2p.common.default_outputs import (
@@ -41,6 +42,12 @@ _MODEL_FILES_OF_PEER = (INITIAL_MODEL_FILE, "residual.safetensors")
 @click.command("export")
 @options.possibly_missing_manifest_argument
 @options.peer_home_option
+@click.option(
+    "--ticket",
+    type=options.INPUT_FILE_TYPE,
+    help="File with a reader's ticket, with which the model is downloaded from the swarm. Later runs with the same --home "
+    "do not need it.",
+)
 @click.option(
     "--out",
     type=options.OUTPUT_FILE_TYPE,
@@ -73,12 +80,15 @@ def export_command(
     exact: bool,
     as_json: bool,
     release: str | None = None,
-) -> None:
+    ticket: Path | None = None,
+) -> int:
     """Write a merged model or a release to a safetensors file.
 
     The command reads only your home directory, so it needs no network and no running peer. It is also safe while your
     peer is running. The file has no state of the aggregation rule, and has tied tensors under all their names. It lacks
     any personal layers, and lists them in its header, so that `load_weights` does not take it for a complete model.
+
+    A reader or a light device has no peer, so it downloads the model. The exit code is 75 if no member answers.
 
     With --out-dir, a Transformers model or a PEFT adapter is written together with its configuration.
 
@@ -109,6 +119,12 @@ def export_command(
         raise click.UsageError("Pass either --latest or --best.")
     if release is not None and (latest or best or not names_release(release)):
         raise click.UsageError("Pass --release with the name of a release, and without --latest or --best.")
+    if ticket is not None or is_light(None, expand_user(home), manifest):
+        from swarmp2p.device.command import export_model as download_model
+
+        refuse_peer_options(["out", "latest", "best", "release", "as_json"])
+        which = release or ("latest" if latest else "best" if best else None)
+        return download_model(ticket, expand_user(home), out if is_named else None, which, as_json=as_json)
     terms = _load_terms(manifest, home) if release is None else None
     require_existing_home(home)
     default = read_default_model(home) if terms is None else terms.default_model
@@ -175,6 +191,7 @@ def export_command(
     shortfalls = map(describe_shortfall, contributions)
     for warning in filter(None, [*_explain_why_not_final(model, kind, home), *shortfalls, *model_warnings]):
         echo(f"Warning: {warning}", err=True)
+    return 0
 
 
 def _load_terms(manifest: Path, home: Path) -> "Manifest | None":

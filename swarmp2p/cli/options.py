@@ -20,13 +20,15 @@ from swarmp2p.cli.swarm_selection import (
 )
 from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    DEFAULT_PEER_HOME_DIR,
+    HOME_ENV_VAR,
     MANIFEST_FILE,
     PEER_HOME_DIR,
     TRAINING_SCRIPT_DIR,
     TRAINING_SCRIPT_FILE,
 )
 from swarmp2p.common.files import expand_user, require_safe_output_path
-from swarmp2p.common.home import DEFAULT_PEER_HOME_DIR, HOME_ENV_VAR, use_peer_home_dir
+from swarmp2p.common.home import use_peer_home_dir
 from swarmp2p.common.identity import parse_address
 from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR, split_endpoints
 from swarmp2p.core.errors import ConfigError, contains_secret

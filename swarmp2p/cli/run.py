@@ -16,7 +16,7 @@ import trio
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.gc_tuning import restore_gc_frequency
-from swarmp2p.cli.learner_loader import get_learner_sample_count, load_learner
+from swarmp2p.cli.light_device import is_light, refuse_peer_options
 from swarmp2p.cli.pending_votes import announce_pending_votes
 from swarmp2p.cli.run_output import PlainTextRunOutput, create_run_output
 from swarmp2p.cli.signing import with_max_gas_price
@@ -30,8 +30,10 @@ from swarmp2p.common.invalid_hostnames import InvalidHostnameResolver
 from swarmp2p.common.liveness import mark_running
 from swarmp2p.common.loopback_only import refuse_remote_connections
 from swarmp2p.common.tracebacks import unwrapped
+from swarmp2p.common.user_code import call_user_code, load_learner
 from swarmp2p.core.errors import (
     ChainUnreachable,
+    ConfigError,
     ContentUnavailable,
     LearnerFailed,
     PortInUse,
@@ -104,6 +106,7 @@ def exit_for_restart_on_error() -> Iterator[None]:
     help="File with a device's ticket from `swarmp2p fleet`. The first run creates a key, downloads MANIFEST, and "
     "joins the swarm without a review. Later runs resume, with or without this option.",
 )
+@click.option("--once", is_flag=True, help="For a light device: check in once and exit, as for a cron job.")
 @click.option(
     "--experiment",
     metavar="NAME",
@@ -218,12 +221,34 @@ def run_command(
 
     The command exits when the swarm stops. Press Ctrl-C to exit earlier, and run the same command to resume.
 
+    With the --ticket of a light device, the command runs no peer. It checks in at a gateway at the swarm's pace, and
+    retries while none answers. It then takes --once, --keep-model and --export, and ignores --listen, --announce and
+    --max-storage-mb.
+
     An ADDRESS is HOST:PORT or a multiaddr, such as 192.0.2.7:4001 or /ip4/192.0.2.7/tcp/4001. Repeat an option to pass
     several addresses. If the --ipfs API requires authentication, set the environment variable SWARMP2P_IPFS_AUTH to
     USER:PASSWORD.
     """
-    with stop_when_stdin_closes() if kwargs.pop("watch_stdin") else nullcontext(), mark_running(expand_user(home)):
-        _run_learner_or_script(manifest, learner, home, alone, unconfined, patience, kwargs)
+    with stop_when_stdin_closes() if kwargs.pop("watch_stdin") else nullcontext():
+        if is_light(kwargs["ticket"], expand_user(home), manifest):
+            sys.exit(_run_light_device(learner, expand_user(home), kwargs))
+        if kwargs.pop("once"):
+            raise click.UsageError("--once needs the --ticket of a light device, because a peer must stay online.")
+        with mark_running(expand_user(home)):
+            _run_learner_or_script(manifest, learner, home, alone, unconfined, patience, kwargs)
+
+
+def _run_light_device(learner: str | None, home: Path, kwargs: Mapping[str, Any]) -> int:
+    from swarmp2p.device.command import run_device
+
+    applied = ("once", "keep_model", "export")
+    refuse_peer_options([*applied, "listen", "announce", "max_storage_mb", "watch_stdin"])
+    if learner is None:
+        raise click.UsageError(
+            "A light device needs MODULE:LEARNER. To only download the model, use `swarmp2p export`."
+        )
+    restore_gc_frequency()
+    return run_device(learner, kwargs["ticket"], home, **{name: kwargs[name] for name in applied})
 
 
 def _run_learner_or_script(
@@ -348,7 +373,7 @@ def execute_run_command(
                 del open_kwargs["share_results"]
             learner = load_learner(trainer)
             if weight is None:
-                get_learner_sample_count(trainer, learner)  # The peer reads it again for each update.
+                _require_weight(trainer, learner)
             open_kwargs |= {"home": home, "learner": learner}
             if is_joining:  # The options below need the manifest before the peer opens.
                 _prepare_home(ticket, experiment, allow_validator, manifest, open_kwargs)
@@ -381,6 +406,16 @@ def execute_run_command(
         )
         run_peer_for_home(describe_home(home, manifest), train, open_kwargs, output.print_message)
     return node is not None and node.has_moved
+
+
+def _require_weight(name: str, learner: Any) -> None:
+    from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
+
+    if call_user_code(lambda: LearnerCapabilities(learner).declared_weight) is None:
+        raise ConfigError(
+            f"The learner {name} has no `weight` attribute.",
+            "Set that attribute to the number of local training samples, or pass --weight.",
+        )
 
 
 def run_peer_for_home(

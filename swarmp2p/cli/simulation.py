@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.gc_tuning import restore_gc_frequency
-from swarmp2p.cli.learner_loader import call_user_code, import_object
 from swarmp2p.cli.run_output import StatusLine
 from swarmp2p.cli.signing import write_csv
 from swarmp2p.common.extras import require_package_extra_installed
@@ -23,6 +22,7 @@ from swarmp2p.common.file_names import (
     TRAINING_SCRIPT_DIR,
 )
 from swarmp2p.common.platform_support import usable_cpu_count
+from swarmp2p.common.user_code import call_user_code, import_object
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.programs.project_dir import ProjectDir

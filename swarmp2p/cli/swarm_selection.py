@@ -10,6 +10,7 @@ from click.core import ParameterSource
 from swarmp2p.cli.console import echo
 from swarmp2p.common.file_names import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    DEVICE_DATABASE_FILE,
     MANIFEST_FILE,
     PEER_HOME_DIR,
     STUDIES_DIR,
@@ -26,9 +27,16 @@ _COMMANDS_FOR_ANY_KEY = frozenset(
     "ask balance claim end fund join key prove refund relay stake terms transfer withdraw".split()  # noqa: SIM905
 )
 """The commands that also serve keys outside the swarm, so that a home says nothing about which swarm is meant."""
-_OPTIONS_FOR_ANY_KEY = {"run": ("ticket", "invitation", "alone"), "observe": ("invitation",)}
+_OPTIONS_FOR_ANY_KEY = {"run": ("ticket", "invitation", "alone"), "observe": ("invitation",), "export": ("ticket",)}
 """The options with which the same holds for other commands."""
-_HOME_ENTRIES = (KEY_FILE, RECORD_FOLDER, SAVED_MODELS_FOLDER, DASHBOARD_STATUS_MESSAGES_FILE, MANIFEST_FILE)
+_HOME_ENTRIES = (
+    KEY_FILE,
+    RECORD_FOLDER,
+    SAVED_MODELS_FOLDER,
+    DASHBOARD_STATUS_MESSAGES_FILE,
+    MANIFEST_FILE,
+    DEVICE_DATABASE_FILE,
+)
 """A home has at least one of these, also if it is a copy without the key."""
 _PASS_HOME_HINT = "Pass --home with the home directory of a peer."
 
@@ -99,6 +107,11 @@ def explain_missing_manifest(ctx: click.Context) -> ConfigError | None:
     if not _is_given(ctx, "home") or ctx.get_parameter_source("manifest") is not ParameterSource.DEFAULT:
         return None
     home = require_existing_home(ctx.params["home"])
+    if os.path.exists(home / DEVICE_DATABASE_FILE):
+        return ConfigError(
+            f"{home} is the home of a light device or a reader, which only `run` and `export` use.",
+            "To see when it was heard, run `swarmp2p fleet --members` at the founder.",
+        )
     return ConfigError(
         f"Could not find the swarm manifest of the home directory {home}, and there is no {MANIFEST_FILE} in "
         f"{Path.cwd()}.",

@@ -1,5 +1,13 @@
 """The names of the files and directories in and around a home that several layers look for."""
 
+from pathlib import Path
+
+DEFAULT_PEER_HOME_DIR = Path("~/.swarmp2p")
+HOME_ENV_VAR = "SWARMP2P_HOME"
+DEVICE_DATABASE_FILE = "device.sqlite"
+"""The file with the key of a light device or a reader, which marks its home."""
+DEVICE_MODEL_FILE, DEVICE_START_FILE = "model.safetensors", "start.safetensors"
+"""The merged model that such a home has downloaded last, and the weights from which it has trained last."""
 MANIFEST_FILE, DRAFT_MANIFEST_FILE = "swarm.toml", "draft.toml"
 INITIAL_MODEL_FILE, BEST_MODEL_FILE = "first_model.safetensors", "best_model.safetensors"
 DASHBOARD_STATUS_MESSAGES_FILE = "notices.json"

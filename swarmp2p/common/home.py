@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 
+from swarmp2p.common.file_names import DEFAULT_PEER_HOME_DIR, HOME_ENV_VAR
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.git_ignore import keep_secrets_out_of_git
 from swarmp2p.common.identity import KEY_FILE as KEY_FILE
@@ -45,8 +46,6 @@ MODEL_TO_CROSS_EVALUATE_DIGEST_FILE = "lent"
 """The file in `shared_evaluations_folder` with the digest of the model that this member has stored for others to evaluate."""
 SEATS_FILE = "seats.json"
 """The file with the members that run a validator, and their addresses."""
-DEFAULT_PEER_HOME_DIR = Path("~/.swarmp2p")
-HOME_ENV_VAR = "SWARMP2P_HOME"
 
 _current_peer_home_dir: ContextVar[Path | None] = ContextVar("home", default=None)
 

@@ -9,11 +9,12 @@ import struct
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import IntEnum
+from pathlib import Path
 from typing import Self, TypeAlias
 from unicodedata import normalize
 
 from swarmp2p.common.pasted_tokens import CHECKSUM_BYTES, MAX_LABEL_LENGTH, find_tokens, format_token
-from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.errors import ConfigError, contains_secret
 
 HostAndPort: TypeAlias = tuple[str, int]
 
@@ -23,6 +24,7 @@ MAX_RELAYS = 4
 TICKET_SECRET_LENGTH_BYTES = 16
 DAMAGED_TICKET_HINT = "Copy the complete ticket from the invitation message again, or ask the inviter for a new ticket."
 _CONSORTIUM_ID_BYTES = 32
+_MAX_FILE_LENGTH = 1 << 20
 _HEADER_STRUCT = struct.Struct(f">B{TICKET_SECRET_LENGTH_BYTES}s33sH")
 
 
@@ -85,6 +87,24 @@ class TicketFields:
         except ValueError:
             raise malformed_endpoint_error() from None
         return cls(kind, label, secret, inviter, last_day, endpoints, consortium, relays)
+
+
+def read_ticket_file(path: Path) -> str:
+    """Return the text of a ticket's file, or raise `ConfigError`."""
+    try:
+        with path.open(encoding="utf-8-sig") as file:
+            return file.read(_MAX_FILE_LENGTH)
+    except (OSError, UnicodeError) as error:
+        if contains_secret(path.name):
+            raise ConfigError(
+                "--ticket takes a file and not the ticket itself, because other users can see a command's arguments.",
+                "Save the ticket in a file that only you can read. In Python, you can also pass it as a string.",
+            ) from None
+        reason = error.strerror if isinstance(error, OSError) else "it must be saved as UTF-8 text"
+        raise ConfigError(
+            f"Cannot read the ticket file {path}: {reason}.",
+            "Get this member's ticket from the founder. `swarmp2p fleet` writes the files to tickets/.",
+        ) from None
 
 
 def malformed_endpoint_error() -> ConfigError:

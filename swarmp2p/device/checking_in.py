@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,17 +10,18 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from safetensors.numpy import load
 
+from swarmp2p.common.file_names import DEVICE_MODEL_FILE, DEVICE_START_FILE
+from swarmp2p.common.user_code import call_user_code
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
 from swarmp2p.device.client import DeviceClient
 from swarmp2p.device.differences import Arrays, as_arrays, encode_difference, flatten
 from swarmp2p.device.home import DeviceHome, read_device_ticket
-from swarmp2p.device.protocol import MIN_ROWS, MODEL_ROUTE, START_ROUTE
+from swarmp2p.device.protocol import DEFAULT_RETURN_SECONDS, MIN_ROWS, MODEL_ROUTE, START_ROUTE
 
 if TYPE_CHECKING:
     from swarmp2p.peer.learner import Learner
 
-MODEL_FILE = "model.safetensors"
-START_FILE = "start.safetensors"
+MAX_RETURN_SECONDS = 7 * 86_400
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,8 @@ class CheckIn:
         cid: The merged model's CID. Like the next two, it is None for a check-in with a learner.
         training_round: The round that has produced the model.
         release: The name of the model's release, if one was asked for.
+        return_after: The seconds after which the swarm would like the next check-in.
+        has_ended: Whether the swarm has stopped. The learner has then not trained.
     """
 
     path: Path
@@ -40,6 +43,8 @@ class CheckIn:
     cid: str | None = None
     training_round: int | None = None
     release: str | None = None
+    return_after: int = DEFAULT_RETURN_SECONDS
+    has_ended: bool = False
 
     def load_weights(self) -> dict[str, np.ndarray]:
         """Read the downloaded model.
@@ -71,6 +76,7 @@ def check_in(
         PeerUnreachable: If no member answers, or none has the model yet. Try again later.
         InvitationRefused: If the ticket has expired, is revoked, belongs to another device, or does not allow training.
         SchemaMismatch: If the learner does not fit the swarm's model.
+        LearnerFailed: If the learner raises an exception, which is then the `__cause__`.
 
     Example:
         ```python
@@ -91,24 +97,36 @@ def check_in(
     with closing(DeviceHome(Path(home).expanduser().absolute(), fields)) as state:
         client = DeviceClient(state)
         if learner is not None:
-            return _train(client, learner, state.path / START_FILE)
-        path = state.path / MODEL_FILE
+            return _train(client, learner, state.path / DEVICE_START_FILE)
+        path = state.path / DEVICE_MODEL_FILE
         head = client.download(MODEL_ROUTE, path, which=which or "").head
-        return CheckIn(
-            path, cid=head.get("cid"), training_round=head.get("training_round"), release=head.get("release")
+        return replace(
+            _describe(path, head),
+            cid=head.get("cid"),
+            training_round=head.get("training_round"),
+            release=head.get("release"),
         )
 
 
+def _describe(path: Path, answer: Mapping[str, Any]) -> CheckIn:
+    seconds = answer.get("return_after")
+    seconds = min(max(seconds, 1), MAX_RETURN_SECONDS) if isinstance(seconds, int) else DEFAULT_RETURN_SECONDS
+    return CheckIn(path, return_after=seconds, has_ended=answer.get("has_ended") is True)
+
+
 def _train(client: DeviceClient, learner: "Learner", path: Path) -> CheckIn:
-    rows = _count_rows(learner)
+    call_user_code(lambda: _count_rows(learner))
     client.upload()
     description = client.download(START_ROUTE, path)
+    result = _describe(path, description.head)
     start = load(path.read_bytes())
     _load_into(learner, start)
-    if rows < MIN_ROWS:
-        return CheckIn(path)
+    rows = call_user_code(lambda: _count_rows(learner))  # The model may decide which rows are usable.
+    if result.has_ended or rows < MIN_ROWS:
+        return result
+    interval = description.get("interval", int)
     try:
-        learner.train(description.get("interval", int))
+        call_user_code(lambda: learner.train(interval))
         trained = flatten(as_arrays(_read_weights(learner)))
     finally:
         _load_into(learner, start)
@@ -118,7 +136,7 @@ def _train(client: DeviceClient, learner: "Learner", path: Path) -> CheckIn:
             "Check the data for missing or infinite values, or lower the learning rate.",
         )
     client.keep_difference(encode_difference(trained, flatten(start)), description.get("id", str), rows)
-    return CheckIn(path, has_uploaded=client.upload())
+    return replace(result, has_uploaded=client.upload())
 
 
 def _count_rows(learner: Any) -> int:
@@ -135,7 +153,7 @@ def _count_rows(learner: Any) -> int:
 
 
 def _read_weights(learner: "Learner") -> Mapping[str, Any]:
-    weights = learner.get_weights()
+    weights = call_user_code(learner.get_weights)
     if not isinstance(weights, Mapping):
         raise ConfigError(
             f"The learner's get_weights() has returned a {type(weights).__name__}.",
@@ -156,4 +174,5 @@ def _load_into(learner: "Learner", model: Arrays) -> None:
                 f"The learner does not fit the swarm's model. For {name!r:.80}, it has {local}, and the model {shared}.",
                 "Use the model of the gateways on this device.",
             )
-    learner.set_weights({name: getattr(own[name], "new_tensor", np.array)(values) for name, values in model.items()})
+    copy = {name: getattr(own[name], "new_tensor", np.array)(values) for name, values in model.items()}
+    call_user_code(lambda: learner.set_weights(copy))

@@ -3,12 +3,11 @@
 import sqlite3
 from pathlib import Path
 
+from swarmp2p.common.file_names import DEVICE_DATABASE_FILE
 from swarmp2p.common.ticket_format import TicketFields, TicketKind
 from swarmp2p.core.errors import ConfigError, HomeLocked
 from swarmp2p.device.protocol import Message
 from swarmp2p.device.tls import generate_secret
-
-STATE_FILE = "device.sqlite"
 
 
 class DeviceHome:
@@ -16,7 +15,7 @@ class DeviceHome:
 
     def __init__(self, path: Path, ticket: TicketFields | None) -> None:
         self.path = path
-        if ticket is None and not (path / STATE_FILE).exists():
+        if ticket is None and not (path / DEVICE_DATABASE_FILE).exists():
             raise ConfigError(f"{path} is not the home of a light device yet.", "Pass the device's ticket.")
         self._db = _open_state(path)
         try:
@@ -62,7 +61,7 @@ def read_device_ticket(text: str) -> TicketFields:
 
 
 def _open_state(home: Path) -> sqlite3.Connection:
-    path = home / STATE_FILE
+    path = home / DEVICE_DATABASE_FILE
     try:
         home.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.touch(mode=0o600)

@@ -19,6 +19,8 @@ UPLOAD_PIECE_BYTES = 384 * 1024
 MAX_HEAD_BYTES = 64 * 1024
 MIN_ROWS = 10
 """The fewest rows from which a device uploads a difference. Fewer could be reconstructed from it."""
+DEFAULT_RETURN_SECONDS = 60
+"""The time between a device's check-ins in a small swarm without a pace."""
 
 ValueT = TypeVar("ValueT")
 

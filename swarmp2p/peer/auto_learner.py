@@ -5,13 +5,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from swarmp2p.common.user_code import validate_learner
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_weights, write_weights
 from swarmp2p.ml.merge.training_methods import TrainingMethod, require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
-from swarmp2p.peer.learner import Learner, PartialTrainingResult, validate_learner
+from swarmp2p.peer.learner import Learner, PartialTrainingResult
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 

@@ -1,6 +1,5 @@
 """The `Learner` protocol that users implement, and the worker thread that calls it and tracks its state."""
 
-import inspect
 import logging
 import math
 import platform
@@ -18,7 +17,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from swarmp2p.common.tracebacks import strip_library_frames
+from swarmp2p.common.user_code import wrap_learner_error
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.runtime.caller_state import CallerState, list_raised_numpy_errors, numpy_error_mode
@@ -161,49 +160,6 @@ class Learner(Protocol):
                 may write to them. They are mapped from the model's file, which occupies disk space for as long as any
                 of them is kept. A file is not owned by the learner and may be read only until this method returns.
         """
-
-
-def validate_learner(learner: object, name: str) -> None:
-    """Check that `learner` implements the `Learner` protocol. `name` identifies it in error messages.
-
-    Raises:
-        ConfigError: If it is a class rather than an instance, lacks a method, or has an async method.
-    """
-    if isinstance(learner, type):
-        raise ConfigError(
-            f"{name} is a class, not a learner instance.", f"Use an instance instead: {learner.__name__}(…)."
-        )
-    for method, function in LearnerCapabilities(learner).required_methods.items():
-        if function is None:
-            raise ConfigError(
-                f"{name} has no `{method}` method.",
-                "A learner must implement train, evaluate, get_weights and set_weights.",
-            )
-        if inspect.iscoroutinefunction(function):  # Nothing would await it, so the model would never change.
-            raise ConfigError(
-                f"{name} has an async `{method}` method, which is not supported.",
-                "Define it with `def` instead of `async def`. Blocking calls are safe, because the method runs "
-                "in its own thread.",
-            )
-
-
-def wrap_learner_error(error: Exception, source: str = "") -> LearnerFailed:
-    """Return a `LearnerFailed` to raise from an exception in the user's code.
-
-    The traceback of `error` is trimmed to start in the user's code.
-
-    Args:
-        error: The exception that the user's code raised.
-        source: The part of the user's code that raised it. Defaults to the learner.
-    """
-    error.__traceback__ = strip_library_frames(error.__traceback__)
-    has_traceback = isinstance(error, SyntaxError) or error.__traceback__ is not None
-    summary = str(error).strip().partition("\n")[0].rstrip(".")
-    description = type(error).__name__ + (summary and f": {summary}")
-    return LearnerFailed(
-        f"{source} raised {description}." if source else f"The learner raised {description}.",
-        "See the traceback above." if has_traceback else "Fix the error in your code.",
-    )
 
 
 def _was_raised_by_peer(error: Exception) -> bool:

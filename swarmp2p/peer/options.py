@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Literal, Protocol, TypeAlias, TypedDict
 
 from swarmp2p.common.files import anchor_path, expand_user
+from swarmp2p.common.user_code import validate_learner, wrap_learner_error
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.config import SWARM_FACTS, PeerSettings
@@ -23,7 +24,7 @@ from swarmp2p.core.types import Digest, ValidationReportFlag
 from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
 from swarmp2p.dataplane.network.interface import OpenHost
 from swarmp2p.peer.events import StepHook
-from swarmp2p.peer.learner import Learner, validate_learner, wrap_learner_error
+from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 _log = logging.getLogger(__name__)

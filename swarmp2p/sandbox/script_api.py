@@ -25,6 +25,7 @@ from swarmp2p.common.child_environment import PEER_CONNECTION_ENV_VAR
 from swarmp2p.common.file_names import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.common.user_code import validate_learner
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -50,7 +51,6 @@ from swarmp2p.peer.learner import (
     imported_package_versions,
     make_deduplicating_warner,
     parse_metrics,
-    validate_learner,
 )
 from swarmp2p.peer.method_choice import use_default_method
 from swarmp2p.peer.metric_choice import require_named_result

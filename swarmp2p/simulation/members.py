@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, ClassVar, TypeAlias
 
 from swarmp2p.common.files import replace_nonatomic
+from swarmp2p.common.user_code import validate_learner
 from swarmp2p.control.terms.manifest import Manifest, Metric
 from swarmp2p.core.best_model import score_gain
 from swarmp2p.core.errors import ConfigError
@@ -44,7 +45,6 @@ from swarmp2p.peer.learner import (
     has_finished_training,
     is_subprocess_learner,
     make_deduplicating_warner,
-    validate_learner,
 )
 from swarmp2p.peer.method_choice import use_default_method, with_swarm_method
 from swarmp2p.peer.metric_choice import list_metric_names

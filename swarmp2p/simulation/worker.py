@@ -17,12 +17,13 @@ from typing import Any
 
 import cloudpickle
 
+from swarmp2p.common.user_code import validate_learner
 from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.ml.privacy.trial import Trial
 from swarmp2p.ml.rng import IsolatedRng
-from swarmp2p.peer.learner import Learner, validate_learner
+from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.simulation.members import MemberFactory, ModelEvaluator, training_method_of
 

@@ -14,7 +14,8 @@ def test_only_the_wrapper_probes_a_learner():
     probe = re.compile(r"\b(getattr|hasattr)\(\s*[^,]*learner[^,]*,|\boptional_method\b")
     package = Path(swarmp2p.__file__).parent
     probing = [path for path in package.rglob("*.py") if probe.search(path.read_text(encoding="utf-8"))]
-    assert probing == [package / "peer/training/learner_capabilities.py"]
+    checks_required_methods = package / "common/user_code.py"
+    assert sorted(probing) == [checks_required_methods, package / "peer/training/learner_capabilities.py"]
 
 
 def test_a_learner_may_implement_part_of_a_protocol():

@@ -25,8 +25,8 @@ from benchmarks.learning.privacy.images import Interval, measure
 from benchmarks.learning.privacy.membership import Exposure, exposure
 from benchmarks.learning.privacy.noise import highest_auc
 from benchmarks.learning.privacy.tasks import TASKS
-from swarmp2p.cli.learner_loader import import_object
 from swarmp2p.common.extras import require_package_extra_installed
+from swarmp2p.common.user_code import import_object
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.simulation import by_column, equal
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from swarmp2p.common.damaged_files import DamagedFile
 from swarmp2p.common.experiment_names import experiment_folder, find_experiment_files, list_earlier_model_sources
-from swarmp2p.common.file_names import MANIFEST_FILE
+from swarmp2p.common.file_names import DEVICE_DATABASE_FILE, DEVICE_MODEL_FILE, DEVICE_START_FILE, MANIFEST_FILE
 from swarmp2p.common.files import expand_user, fsync_directory, fsync_file, link_or_copy
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
 from swarmp2p.common.state_files import read_replaceable_state, read_saved_command_state, save_command_state
@@ -303,7 +303,7 @@ def load_weights(
     `load_merged_model` also returns the model's CID and round.
 
     Args:
-        home: The member's home directory, or the `.safetensors` file of an exported model.
+        home: The home directory of a member or a light device, or the `.safetensors` file of an exported model.
         which: The "latest" model that the member has received, the "best" one by the members' reports, the newest
             "release", or a release's name. By default, it is the best one, or the latest in a swarm without an end
             (docs/concepts/best-model.md).
@@ -341,7 +341,22 @@ def load_weights(
         return read_model(home, rule_from_id(DEFAULT_RULE_ID), framework)
     if home.suffix == ".safetensors" and not home.exists():
         raise ContentUnavailable(f"The model file {home} does not exist.", "Check the path.")
+    if (downloaded := _find_downloaded_model(home)) is not None:
+        if which is not None or experiment is not None:
+            raise ConfigError(
+                f"{home} belongs to a light device or a reader, which has only the model that it downloaded last.",
+                "Omit `which` and `experiment`, or download another model with check_in().",
+            )
+        return read_model(downloaded, rule_from_id(DEFAULT_RULE_ID), framework)
     return _load_from_home(home, which, framework, experiment, shared_only=shared_only).weights
+
+
+def _find_downloaded_model(home: Path) -> Path | None:
+    """Return the newest model in the home of a light device or a reader, or None for any other home."""
+    if not os.path.exists(home / DEVICE_DATABASE_FILE) or os.path.exists(home / SAVED_MODELS_FOLDER):
+        return None
+    paths = filter(Path.exists, (home / DEVICE_MODEL_FILE, home / DEVICE_START_FILE))
+    return max(paths, key=os.path.getmtime, default=None)
 
 
 @simplify_user_facing_errors()

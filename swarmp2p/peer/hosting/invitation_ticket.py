@@ -76,7 +76,7 @@ class InvitationTicket:
         if fields.kind is TicketKind.LIGHT_DEVICE:
             raise ConfigError(
                 "This ticket is for a light device or a reader, which does not become a member.",
-                "Pass it to swarmp2p.check_in(), or ask the founder for a member's ticket.",
+                "Pass it to swarmp2p.check_in(), `swarmp2p run` or `swarmp2p export`, or ask for a member's ticket.",
             )
         if public_key_from_peer_id(PEER_ID_PREFIX + fields.inviter) is None:
             raise ConfigError("Invalid invitation ticket: the inviter's public key is malformed.", DAMAGED_TICKET_HINT)

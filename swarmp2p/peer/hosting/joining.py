@@ -21,12 +21,13 @@ import trio
 
 from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, EXPERIMENT_FILE, current_experiment
 from swarmp2p.common.file_names import MANIFEST_FILE
-from swarmp2p.common.files import expand_user, read_text, write_atomically, write_file_readable_by_others
+from swarmp2p.common.files import expand_user, write_atomically, write_file_readable_by_others
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.retries import Backoff, keep_trying
 from swarmp2p.common.state_files import read_saved_command_state, update_command_state
+from swarmp2p.common.ticket_format import read_ticket_file
 from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
@@ -34,7 +35,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.program import VALIDATOR_DIR, Genesis, find_program, require_program
 from swarmp2p.core.config import UNLIMITED_ROUNDS, with_swarm_facts
-from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable, contains_secret
+from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.core.tensor_schema import MAX_SAFETENSORS_HEADER_BYTES, ModelFileSchema, parse_schema
 from swarmp2p.core.types import NO_ADDRESS
 from swarmp2p.ml.merge.registry import rule_from_id
@@ -200,23 +201,7 @@ def _has_joined(home: Path, manifest: Path) -> bool:
 
 
 def _parse_ticket(ticket: str | Path) -> InvitationTicket:
-    return InvitationTicket.read(_read_ticket_file(Path(ticket)) if is_ticket_file(ticket) else str(ticket))
-
-
-def _read_ticket_file(path: Path) -> str:
-    try:
-        return read_text(path)
-    except (OSError, UnicodeError) as error:
-        if contains_secret(path.name):
-            raise ConfigError(
-                "--ticket takes a file and not the ticket itself, because other users can see a command's arguments.",
-                "Save the ticket in a file that only you can read. In Python, you can also pass it as a string.",
-            ) from None
-        reason = error.strerror if isinstance(error, OSError) else "it must be saved as UTF-8 text"
-        raise ConfigError(
-            f"Cannot read the ticket file {path}: {reason}.",
-            "Get this member's ticket from the founder. `swarmp2p fleet` writes the files to tickets/.",
-        ) from None
+    return InvitationTicket.read(read_ticket_file(Path(ticket)) if is_ticket_file(ticket) else str(ticket))
 
 
 class _OtherSwarm(ConfigError):

@@ -268,11 +268,6 @@ class LearnerCapabilities:
         return function is not None and function is getattr(owner, "get_weights", None)
 
     @property
-    def required_methods(self) -> dict[str, Callable[..., Any] | None]:
-        """The learner's implementation of each method of `Learner`, by name."""
-        return {name: self._find_method(name) for name in ("train", "evaluate", "get_weights", "set_weights")}
-
-    @property
     def privacy_method_names(self) -> list[str]:
         """The methods of `PrivateLearner` that the learner has."""
         return [name for name in LEARNER_PRIVACY_METHOD_NAMES if self._find_method(name) is not None]

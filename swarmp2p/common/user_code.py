@@ -1,16 +1,18 @@
-"""Loading of the user's learner from a `MODULE:LEARNER` argument on the command line."""
+"""Loading, checking and calling the user's learner. Light devices do that too, so it needs no dependency."""
 
 import difflib
 import importlib
 import inspect
 import os
 import sys
+import traceback
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
-from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.peer.learner import validate_learner, wrap_learner_error
-from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
+from swarmp2p.common.tracebacks import strip_library_frames
+from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
+
+ResultT = TypeVar("ResultT")
 
 
 def load_learner(name: str) -> Any:
@@ -62,23 +64,50 @@ def import_object(name: str, kind: str = "learner") -> Any:
     return _get_module_attribute(_import_user_module(module_name), attribute)
 
 
-def get_learner_sample_count(name: str, learner: Any) -> Any:
-    """Return the learner's `weight` attribute, which is its number of local samples.
+def validate_learner(learner: object, name: str) -> None:
+    """Check that `learner` implements the `Learner` protocol. `name` identifies it in error messages.
 
     Raises:
-        ConfigError: If the learner has no weight. The message refers to the learner as `name`.
-        LearnerFailed: If reading the attribute raises an exception.
+        ConfigError: If it is a class rather than an instance, lacks a method, or has an async method.
     """
-    weight = call_user_code(lambda: LearnerCapabilities(learner).declared_weight)
-    if weight is None:
+    if isinstance(learner, type):
         raise ConfigError(
-            f"The learner {name} has no `weight` attribute.",
-            "Set that attribute to the number of local training samples, or pass --weight.",
+            f"{name} is a class, not a learner instance.", f"Use an instance instead: {learner.__name__}(…)."
         )
-    return weight
+    for method in ("train", "evaluate", "get_weights", "set_weights"):
+        if not callable(function := getattr(learner, method, None)):
+            raise ConfigError(
+                f"{name} has no `{method}` method.",
+                "A learner must implement train, evaluate, get_weights and set_weights.",
+            )
+        if inspect.iscoroutinefunction(function):  # Nothing would await it, so the model would never change.
+            raise ConfigError(
+                f"{name} has an async `{method}` method, which is not supported.",
+                "Define it with `def` instead of `async def`. Blocking calls are safe, because the method runs "
+                "in its own thread.",
+            )
 
 
-def call_user_code[ResultT](function: Callable[[], ResultT]) -> ResultT:
+def wrap_learner_error(error: Exception, source: str = "") -> LearnerFailed:
+    """Return a `LearnerFailed` to raise from an exception in the user's code.
+
+    The traceback of `error` is trimmed to start in the user's code.
+
+    Args:
+        error: The exception that the user's code raised.
+        source: The part of the user's code that raised it. Defaults to the learner.
+    """
+    error.__traceback__ = strip_library_frames(error.__traceback__)
+    has_traceback = isinstance(error, SyntaxError) or error.__traceback__ is not None
+    summary = str(error).strip().partition("\n")[0].rstrip(".")
+    description = type(error).__name__ + (summary and f": {summary}")
+    return LearnerFailed(
+        f"{source} raised {description}." if source else f"The learner raised {description}.",
+        "See the traceback above." if has_traceback else "Fix the error in your code.",
+    )
+
+
+def call_user_code(function: Callable[[], ResultT]) -> ResultT:  # noqa: UP047  # A device may have Python 3.11.
     """Call a function of the user's code and return its result.
 
     Raises:
@@ -90,6 +119,17 @@ def call_user_code[ResultT](function: Callable[[], ResultT]) -> ResultT:
         raise
     except Exception as error:
         raise wrap_learner_error(error) from error
+
+
+def print_user_traceback(error: SwarmError) -> None:
+    """Print the traceback of the exception behind an error, if that came from the user's own code."""
+    cause = error.__cause__
+    if (
+        isinstance(error, LearnerFailed)
+        and cause
+        and (isinstance(cause, SyntaxError) or strip_library_frames(cause.__traceback__))
+    ):
+        traceback.print_exception(cause)
 
 
 def _import_user_module(name: str) -> Any:
