@@ -12,6 +12,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, TypeVar
 
+from swarmp2p.common.relay_pass import RelayPass
 from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.device.connection import Connection, Server
 from swarmp2p.device.home import DeviceHome
@@ -46,6 +47,9 @@ class DeviceClient:
         servers = Message({"servers": [Server.from_text(each).to_text() for each in answer.get("servers", list)]})
         if servers.head["servers"] and servers != self._home.load("servers"):
             self._home.save("servers", servers)
+        relays = Message({"relays": [_parse_relay(each).to_bytes().hex() for each in answer.get("relays", list)]})
+        if relays.head["relays"] and relays != self._home.load("relays"):
+            self._home.save("relays", relays)
 
     def _list_servers(self) -> list[Server]:
         """Return the device's own gateway, and then the others in an order that spreads the devices evenly."""
@@ -57,19 +61,34 @@ class DeviceClient:
         keys = sorted(endpoints, key=lambda key: (key != own, hashlib.sha256(self._home.secret + key).digest()))
         return [Server(key, endpoints[key]) for key in keys]
 
+    def _connect(self, server: Server) -> Connection:
+        """Start with the route that has worked last, because an unreachable address costs seconds."""
+        learned = map(_parse_relay, (self._home.load("relays") or Message()).head.get("relays", ()))
+        relays = dict.fromkeys([*learned, *map(RelayPass.from_bytes, self._home.ticket.relays)])
+        name = f"route {server.key.hex()}"
+        last = (self._home.load(name) or Message()).head.get("route")
+        routes = sorted(server.list_routes(relays), key=lambda route: str(route) != last)
+        connection = Connection(server, self._context, routes)
+        if connection.route != routes[0]:
+            self._home.save(name, Message({"route": str(connection.route)}))
+        return connection
+
     def _try_servers(self, servers: list[Server], exchange: Callable[[Connection], ResultT]) -> ResultT:
         failures = []
         for server in servers:
             try:
-                with closing(Connection(server, self._context)) as connection:
+                with closing(self._connect(server)) as connection:
                     return exchange(connection)
             except ConnectionError as error:
-                failures.append(f"{server} ({error})")
+                failures.append(f"{self._name(server)} ({error})")
             except ValueError as error:
-                failures.append(f"{server} (its answer is malformed: {error!s:.100})")
+                failures.append(f"{self._name(server)} (its answer is malformed: {error!s:.100})")
         raise PeerUnreachable(
             f"No member has served this device: {'; '.join(failures)}.", "Try again later. Nothing has been lost."
         )
+
+    def _name(self, server: Server) -> str:
+        return "the founder" if server.key == self._founder.key else f"the member with the key {server.key.hex():.10}"
 
     def _exchange(self, exchange: Callable[[Connection], ResultT]) -> ResultT:
         """Run an exchange at the first member that serves it. Only the refusal of an outdated upload stays as it is."""
@@ -169,6 +188,10 @@ class DeviceClient:
             own = Message({"sequence": 0 if own is None else own.get("sequence", int) + 1}, gateway.key)
             self._home.save("gateway", own)
         return own.get("sequence", int)
+
+
+def _parse_relay(text: object) -> RelayPass:
+    return RelayPass.from_bytes(bytes.fromhex(str(text)))
 
 
 def _hash_file(path: Path) -> str:

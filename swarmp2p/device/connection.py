@@ -7,11 +7,13 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, NamedTuple, Self
 
+from swarmp2p.common.relay_pass import RelayPass
 from swarmp2p.common.ticket_format import HostAndPort, decode_endpoints, encode_endpoints
+from swarmp2p.core.types import Address
+from swarmp2p.device.addresses import address_of
 from swarmp2p.device.protocol import DOWNLOAD_PIECE_BYTES, MAX_HEAD_BYTES, ROUTE_PREFIX, VERSION, DeviceRefusal, Message
-from swarmp2p.device.tls import is_certificate_of
+from swarmp2p.device.routes import Route
 
-CONNECT_TIMEOUT = 10.0
 READ_TIMEOUT = 60.0
 _MAX_ANSWER_BYTES = MAX_HEAD_BYTES + DOWNLOAD_PIECE_BYTES
 _FINAL_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.CONFLICT)
@@ -33,16 +35,24 @@ class Server(NamedTuple):
         data = bytes.fromhex(str(text))
         return cls(data[:33], decode_endpoints(data[33:]))
 
-    def __str__(self) -> str:
-        return " or ".join(f"{host} port {port}" for host, port in self.endpoints)
+    def list_routes(self, relays: Iterable[RelayPass] = ()) -> list[Route]:
+        through_relays = (Route(*endpoint, relay) for relay in relays for endpoint in relay.endpoints)
+        return [*(Route(*endpoint) for endpoint in self.endpoints), *through_relays]
 
 
 class Connection:
-    """An authenticated connection. It raises `ConnectionError` whenever another member should be tried."""
+    """An authenticated connection on the first of `routes` that works, or else on one of the member's own ports.
 
-    def __init__(self, server: Server, context: ssl.SSLContext) -> None:
+    It raises `ConnectionError` whenever another member should be tried.
+    """
+
+    def __init__(self, server: Server, context: ssl.SSLContext, routes: Iterable[Route] = ()) -> None:
         self.server = server
-        self._http = _connect(server.key, server.endpoints, context)
+        self.route, sock = _connect(address_of(server.key), routes or server.list_routes(), context)
+        sock.settimeout(READ_TIMEOUT)
+        self._http = http.client.HTTPConnection("member")
+        self._http.auto_open = 0  # A connection that `http.client` opened by itself would not be authenticated.
+        self._http.sock = sock
 
     def ask(self, route: str, head: dict[str, Any], payload: bytes = b"") -> Message:
         """Return the answer to a request. Raise `DeviceRefusal` if the member refuses it for good."""
@@ -66,21 +76,14 @@ class Connection:
         self._http.close()
 
 
-def _connect(key: bytes, endpoints: Iterable[HostAndPort], context: ssl.SSLContext) -> http.client.HTTPSConnection:
-    failure = "it has no address"
-    for host, port in endpoints:
-        connection = http.client.HTTPSConnection(host, port, timeout=CONNECT_TIMEOUT, context=context)
-        connection.auto_open = 0  # A connection that `http.client` opened by itself would not be authenticated.
+def _connect(member: Address, routes: Iterable[Route], context: ssl.SSLContext) -> tuple[Route, ssl.SSLSocket]:
+    failures = []
+    for route in routes:
         try:
-            connection.connect()
-            if is_certificate_of(connection.sock.getpeercert(binary_form=True) or b"", key):
-                connection.sock.settimeout(READ_TIMEOUT)
-                return connection
-            failure = "the server there has another key"
-        except (OSError, UnicodeError, OverflowError) as error:
-            failure = getattr(error, "strerror", None) or str(error)
-        connection.close()
-    raise ConnectionError(failure)
+            return route, route.connect(member, context)
+        except OSError as error:
+            failures.append(f"{route}: {error.strerror or error}")
+    raise ConnectionError(", ".join(failures) or "it has no open port")
 
 
 def _printable(text: str) -> str:

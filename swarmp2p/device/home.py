@@ -33,6 +33,8 @@ class DeviceHome:
         stored = TicketFields.read(identity.get("ticket", str))
         if ticket is not None and (ticket.secret, ticket.inviter) != (stored.secret, stored.inviter):
             raise ConfigError(f"{self.path} belongs to another ticket.", "Use a new home directory for each ticket.")
+        if ticket not in (None, stored):  # The founder has issued it again, with other addresses or relays.
+            self.save("identity", Message({"ticket": str(ticket)}, identity.payload))
         return ticket or stored, identity.payload
 
     def load(self, name: str) -> Message | None:

@@ -3,6 +3,7 @@
 Each side has a self-signed certificate with an extension in which its secp256k1 key signs the certificate's key.
 """
 
+import socket
 import ssl
 from datetime import datetime
 from pathlib import Path
@@ -16,10 +17,14 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
+from swarmp2p.core.types import Address
+from swarmp2p.device.addresses import address_of
+
 _EXTENSION = x509.ObjectIdentifier("1.3.6.1.4.1.53594.1.1")
 _KEY_PREFIX = bytes.fromhex("042508021221")
 """The DER and protobuf bytes that precede a compressed secp256k1 key in the extension."""
-_SIGNATURE_OFFSET = 2 + len(_KEY_PREFIX) + 33 + 2
+_KEY_OFFSET = 2 + len(_KEY_PREFIX)
+_SIGNATURE_OFFSET = _KEY_OFFSET + 33 + 2
 _ECDSA = ec.ECDSA(hashes.SHA256())
 
 
@@ -28,7 +33,7 @@ def generate_secret() -> bytes:
 
 
 def create_client_context(secret: bytes, private_folder: Path) -> ssl.SSLContext:
-    """Return a context that proves the key `secret`. It accepts any server, so follow it with `is_certificate_of`."""
+    """Return a context that proves the key `secret`. It accepts any server, so use it with `start_tls`."""
     own = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "libp2p")])
     certificate = (
@@ -40,7 +45,6 @@ def create_client_context(secret: bytes, private_folder: Path) -> ssl.SSLContext
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.set_alpn_protocols(["http/1.1"])
     with TemporaryDirectory(dir=private_folder) as folder:  # `ssl` reads a key only from a file.
         file = Path(folder, "certificate.pem")
         key = own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
@@ -49,16 +53,27 @@ def create_client_context(secret: bytes, private_folder: Path) -> ssl.SSLContext
     return context
 
 
-def is_certificate_of(der: bytes, public_key: bytes) -> bool:
-    """Return whether the compressed secp256k1 key `public_key` has signed the key of an untrusted certificate."""
+def start_tls(sock: socket.socket, context: ssl.SSLContext, protocol: str, server: Address) -> ssl.SSLSocket:
+    """Take over a connected socket, and raise `OSError` unless the other side proves the key with the address `server`."""
+    context.set_alpn_protocols([protocol])
+    secure = context.wrap_socket(sock)
+    if _find_signer(secure.getpeercert(binary_form=True) or b"") != server:
+        secure.close()
+        raise ConnectionError("the server there has another key")
+    return secure
+
+
+def _find_signer(der: bytes) -> Address | None:
+    """Return the address of the secp256k1 key that has signed the key of an untrusted certificate."""
     try:
         certificate = x509.load_der_x509_certificate(der)
         binding = certificate.extensions.get_extension_for_oid(_EXTENSION).value.public_bytes()
-        member = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256K1(), public_key)
-        member.verify(binding[_SIGNATURE_OFFSET:], _describe_key(certificate.public_key()), _ECDSA)
+        public_key = binding[_KEY_OFFSET : _SIGNATURE_OFFSET - 2]
+        signer = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256K1(), public_key)
+        signer.verify(binding[_SIGNATURE_OFFSET:], _describe_key(certificate.public_key()), _ECDSA)
     except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.ExtensionNotFound, x509.DuplicateExtension):
-        return False
-    return True
+        return None
+    return address_of(public_key)
 
 
 def _describe_key(certificate_key: CertificatePublicKeyTypes) -> bytes:

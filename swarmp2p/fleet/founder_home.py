@@ -178,7 +178,7 @@ class FounderHome:
         records, terms = self._open()
         addresses = self._read_addresses(records.key)
         ticket = records.issue_for_device(name, trains=trains, max_weight=max_weight, days=days)
-        return format_device_ticket(ticket, terms.name, records.key, addresses)
+        return format_device_ticket(ticket, terms.name, records.key, addresses, self._home)
 
     def members(self) -> list[MemberInfo]:
         """List the members and the unused tickets. See `SwarmPeer.members`.

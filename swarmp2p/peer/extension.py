@@ -298,7 +298,7 @@ class Swarm:
         """Tell devices which other members they can turn to, in place of those from the last call.
 
         Args:
-            members: Their addresses. Those without an open port are left out.
+            members: Their addresses.
         """
         addresses = {member: texts for member, texts in (await self.contract.addresses()).items() if member in members}
         self._peer.extensions.device_servers = describe_servers(addresses)

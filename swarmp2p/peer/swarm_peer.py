@@ -566,7 +566,8 @@ class SwarmPeer:
         )
 
     def _format_device_ticket(self, ticket: DeviceTicket) -> str:
-        return format_device_ticket(ticket, self._ctx.manifest.name, self._ctx.site.key, self.multiaddrs)
+        ctx = self._ctx
+        return format_device_ticket(ticket, ctx.manifest.name, ctx.site.key, self.multiaddrs, ctx.site.home.path)
 
     def _format_ticket(self, issued: IssuedInvitationTicket) -> str:
         ctx = self._ctx

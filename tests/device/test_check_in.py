@@ -153,10 +153,10 @@ def test_a_device_moves_to_another_gateway_and_counts_once(tmp_path, stack):
     with closing(DeviceHome(tmp_path / "a", None)) as home:
         own = home.load("gateway").payload
 
-    def connect_unless_own(server, context):
+    def connect_unless_own(server, *arguments):
         if server.key == own:
             raise ConnectionError("it is lost")
-        return Connection(server, context)
+        return Connection(server, *arguments)
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(client_module, "Connection", connect_unless_own)

@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 
+from swarmp2p.common.relay_pass import RelayPass
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.dataplane.dialing.relay_access import RelayPass, RelayString
+from swarmp2p.dataplane.dialing.relay_access import RelayString
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
 from tests.vectors import each_case, read_vectors
 

@@ -16,10 +16,11 @@ from interop.support.cli_runner import LIMIT, Site
 from swarmp2p.common.identity import Key
 from swarmp2p.common.open_file_limit import raise_open_file_limit
 from swarmp2p.common.ports import free_ports
+from swarmp2p.common.relay_pass import CALL
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, SecureStream
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
 from swarmp2p.dataplane.dialing.relay_listener import RelayListener
-from swarmp2p.dataplane.dialing.relay_protocol import CALL, LISTEN, receive_exactly
+from swarmp2p.dataplane.dialing.relay_protocol import LISTEN, receive_exactly
 from tests.dataplane.relay.test_standalone import FOUNDER, MEMBER, REVOKED, dialer_with
 from tools.revisions import ROOT
 

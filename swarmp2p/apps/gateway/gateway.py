@@ -211,10 +211,16 @@ class Gateway:
         if work.kind == "train" and (round_ := self._name_round()) != self._asked_round:
             with trio.move_on_after(timeouts.adapt(REQUEST_TIMEOUT)):
                 async with trio.open_nursery() as nursery:
-                    for member in self._swarm.online():
+                    for member in self._list_other_members():
                         nursery.start_soon(self._ask_for_moved_devices, member)
             self._asked_round = round_
         yield
+
+    def _list_other_members(self) -> frozenset[Address]:
+        """Return those that may submit in this round. A gateway that has just returned is not connected to them yet."""
+        swarm = self._swarm
+        active = (member.address for member in swarm.view.members if swarm.view.active >> member.index & 1)
+        return swarm.online().union(active) - {swarm.address}
 
     async def _ask_for_moved_devices(self, member: Address) -> None:
         with suppress(SwarmError, ValueError):  # The member may be off, or may not be a gateway.

@@ -22,6 +22,7 @@ from swarmp2p import timeouts
 from swarmp2p.common.happy_eyeballs import CONNECTION_ATTEMPT_DELAY, race_connection_attempts
 from swarmp2p.common.identity import Key, parse_address
 from swarmp2p.common.locks import exclude_descriptor_from_forks
+from swarmp2p.common.relay_pass import ACCEPTED, ALPN_RELAY, CALL, RelayPass
 from swarmp2p.common.ticket_format import HostAndPort
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
 from swarmp2p.core.types import Address
@@ -41,8 +42,7 @@ from swarmp2p.dataplane.dialing.call_queue import CallQueue
 from swarmp2p.dataplane.dialing.hole_punching import HolePuncher, parse_public_endpoint
 from swarmp2p.dataplane.dialing.key_state import Absence, KeyState, Path
 from swarmp2p.dataplane.dialing.key_state import Relay as Relay
-from swarmp2p.dataplane.dialing.relay_access import RelayPass
-from swarmp2p.dataplane.dialing.relay_protocol import ACCEPTED, ALPN_RELAY, CALL, receive_exactly
+from swarmp2p.dataplane.dialing.relay_protocol import receive_exactly
 from swarmp2p.dataplane.dialing.sockets import (
     CALLER_HEADER,
     DIRECT_HEADER,
@@ -793,7 +793,7 @@ async def _race[ResultT](
 async def _present_pass(stream: SecureStream, relay: RelayPass, purpose: bytes) -> SecureStream:
     try:
         with trio.fail_after(timeouts.allow_for_queues(RELAY_CONNECT_TIMEOUT)):
-            await stream.send_all(relay.founder + relay.token + purpose)
+            await stream.send_all(relay.greeting(purpose))
             if await receive_exactly(stream, 1) != ACCEPTED:
                 raise ConnectionError("the relay refuses this swarm's pass, or has too many of its connections")
     except (trio.TooSlowError, trio.BrokenResourceError) as error:

@@ -10,10 +10,10 @@ from weakref import WeakKeyDictionary
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.relay_pass import RelayPass
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import abort_socket
 from swarmp2p.dataplane.dialing.hole_punching import PunchHistory
-from swarmp2p.dataplane.dialing.relay_access import RelayPass
 from swarmp2p.dataplane.network.sessions import Session
 
 OFFLINE_MEMBER_RETRY_DELAY = 15.0

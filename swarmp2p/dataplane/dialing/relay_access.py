@@ -16,6 +16,7 @@ from typing import Any, Self, TypeAlias
 from swarmp2p.common.files import expand_user, read_text
 from swarmp2p.common.identity import ADDRESS_SIZE, Key
 from swarmp2p.common.pasted_tokens import CHECKSUM_BYTES, find_tokens, format_token
+from swarmp2p.common.relay_pass import MAX_ENDPOINTS_PER_RELAY, SECRET_BYTES, RelayPass
 from swarmp2p.common.ticket_format import MAX_RELAYS, HostAndPort, decode_endpoints, encode_endpoints
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
@@ -23,36 +24,10 @@ from swarmp2p.core.types import Address
 RelayArgument: TypeAlias = str | Path | Sequence[str | Path]
 """One or more relay strings, or the files that hold them."""
 
-SECRET_BYTES = 16
-MAX_ENDPOINTS_PER_RELAY = 4
 RETIREMENT_SECONDS = 30 * 86_400
 """The longest time for which members can use a replaced relay or secret to learn of its successor."""
 _LABEL = "relay"
 _VERSION = 1
-
-
-@dataclass(frozen=True, slots=True)
-class RelayPass:
-    """The permission to use one relay for the swarm that `founder` has founded."""
-
-    relay: Address
-    endpoints: tuple[HostAndPort, ...]
-    founder: Address
-    token: bytes = field(repr=False)
-
-    def to_bytes(self) -> bytes:
-        return self.relay + self.founder + self.token + encode_endpoints(self.endpoints)
-
-    @classmethod
-    def from_bytes(cls, data: bytes) -> Self:
-        """Undo `to_bytes`, or raise `ValueError`."""
-        start = 2 * ADDRESS_SIZE + SECRET_BYTES
-        endpoints = decode_endpoints(data[start:])
-        if not 1 <= len(endpoints) <= MAX_ENDPOINTS_PER_RELAY:
-            raise ValueError("a relay has no address, or too many")
-        return cls(
-            data[:ADDRESS_SIZE], endpoints, data[ADDRESS_SIZE : 2 * ADDRESS_SIZE], data[2 * ADDRESS_SIZE : start]
-        )
 
 
 @dataclass(frozen=True, slots=True)

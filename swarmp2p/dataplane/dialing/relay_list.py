@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
 
+from swarmp2p.common.relay_pass import RelayPass
 from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.common.ticket_format import MAX_RELAYS
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.dataplane.dialing.relay_access import RelayPass
 
 RELAYS_FILE = "relays.json"
 _LISTS = ("passes", "retiring", "former")

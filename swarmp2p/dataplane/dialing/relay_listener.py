@@ -8,14 +8,13 @@ from functools import partial
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.relay_pass import CALL, RelayPass
 from swarmp2p.common.retries import Backoff
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import SecureStream
 from swarmp2p.dataplane.dialing.dialer import Dialer
-from swarmp2p.dataplane.dialing.relay_access import RelayPass
 from swarmp2p.dataplane.dialing.relay_protocol import (
-    CALL,
     CALL_TOKEN_LENGTH,
     LISTEN,
     LISTEN_FOR_GUESTS,

@@ -1,20 +1,17 @@
 """The first bytes on a connection to a standalone relay (docs/reference/protocol/network.md).
 
-After the TLS handshake, the client sends its pass and one of the purposes below, and the relay answers with one byte.
+After the TLS handshake, the client sends its pass and a purpose, which is `CALL` or one of those below, and the relay answers
+with one byte.
 """
 
 import trio
 
 from swarmp2p.dataplane.content.exchange.tls import SecureStream
 
-ALPN_RELAY = b"swarmp2p-relay/1"
-CALL = b"c"
-"""An HTTP CONNECT request follows, as at a member's relay."""
 LISTEN = b"l"
 """The connection stays open, and the relay sends on it the token of each call for this key."""
 LISTEN_FOR_GUESTS = b"g"
 """The same for a key that answers tickets, and that therefore also takes calls from keys that are not members yet."""
-ACCEPTED = b"y"
 REFUSED = b"n"
 CALL_TOKEN_LENGTH = 32
 """The number of characters in a call's token."""

@@ -12,11 +12,12 @@ from typing import Any, Self
 from swarmp2p.common.files import write_atomically
 from swarmp2p.common.home import KEY_FILE, key_of
 from swarmp2p.common.identity import Key
+from swarmp2p.common.relay_pass import SECRET_BYTES
 from swarmp2p.common.state_files import read_saved_command_state, update_command_state
 from swarmp2p.common.ticket_format import HostAndPort
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
-from swarmp2p.dataplane.dialing.relay_access import RETIREMENT_SECONDS, SECRET_BYTES, RelayString, read_relay_strings
+from swarmp2p.dataplane.dialing.relay_access import RETIREMENT_SECONDS, RelayString, read_relay_strings
 
 ACCESS_FILE = "access.json"
 STRING_FILE = "relay.txt"

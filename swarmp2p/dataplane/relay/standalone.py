@@ -23,16 +23,13 @@ from swarmp2p.common.connection_limits import (
     get_remote_ip_for_rate_limiting,
 )
 from swarmp2p.common.identity import ADDRESS_SIZE, Key
+from swarmp2p.common.relay_pass import ACCEPTED, ALPN_RELAY, CALL, SECRET_BYTES
 from swarmp2p.common.state_files import read_saved_command_state, save_command_state
 from swarmp2p.core.errors import PeerUnreachable, SwarmError
 from swarmp2p.core.swarm_size import is_sparse_size
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import PinnedCertificates, SecureSocket, SecureStream, abort_socket
-from swarmp2p.dataplane.dialing.relay_access import SECRET_BYTES
 from swarmp2p.dataplane.dialing.relay_protocol import (
-    ACCEPTED,
-    ALPN_RELAY,
-    CALL,
     LISTEN,
     LISTEN_FOR_GUESTS,
     MAX_LISTED_MEMBERS,

@@ -30,7 +30,7 @@ class Reach:
     Args:
         home: The member's home.
         settings: Its local settings.
-        takes_guests: Whether the member answers tickets.
+        takes_guests: Whether the member answers tickets or light devices.
         uses_relays: Whether the home's relays are those of the swarm that it is starting in.
     """
 

@@ -65,7 +65,7 @@ class DeviceDesk:
                 "Use the same release of swarmp2p on both sides.",
             )
         if route == PASS_ROUTE:
-            return Message({"pass": await self._trade_ticket(caller, request), "servers": hooks.device_servers})
+            return Message({"pass": await self._trade_ticket(caller, request), **self._list_routes()})
         founder = self._ctx.site.roster.founder
         pass_ = read_signed_pass(Message(request.get("pass", dict)), founder, caller)
         self._require_valid(pass_)
@@ -77,7 +77,12 @@ class DeviceDesk:
             raise DeviceRefusal(HTTPStatus.NOT_FOUND, "It is not a gateway.")
         days_left = (pass_.expires - self._ctx.clock()) / SECONDS_PER_DAY
         should_renew = pass_.is_renewable and days_left < RENEWABLE_PASS_DAYS / 2
-        return replace(answer, head={**answer.head, "servers": hooks.device_servers, "should_renew": should_renew})
+        return replace(answer, head={**answer.head, **self._list_routes(), "should_renew": should_renew})
+
+    def _list_routes(self) -> dict[str, list[str]]:
+        tls = self._ctx.tls
+        relays = () if tls is None else tls.dialer.book.relays
+        return {"servers": self._ctx.extensions.device_servers, "relays": [relay.to_bytes().hex() for relay in relays]}
 
     def _require_valid(self, pass_: DevicePass) -> None:
         if pass_.ticket in self._ctx.site.roster.current.revoked_tickets:

@@ -23,6 +23,5 @@ def describe_servers(addresses: Mapping[Address, Iterable[str]]) -> list[str]:
         with suppress(ValueError, OverflowError, MultiaddrError):
             endpoints = [host_and_port(Multiaddr(text)) for text in addresses[member] if "/tcp/" in text]
             text = Server(keys[member], (*endpoints[:MAX_ENDPOINTS],)).to_text()
-            if Server.from_text(text).endpoints:
-                servers.append(text)
+            servers.append(Server.from_text(text).to_text())  # Devices refuse the whole list if one host is malformed.
     return servers[:MAX_SERVERS]

@@ -10,6 +10,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.common.ticket_format import TicketFields, TicketKind, slugify_swarm_name
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.peer.devices.passes import DEVICE_TICKETS_FILE, DeviceTicket, DeviceTickets
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
@@ -56,9 +57,12 @@ def issue_device_ticket(
     return old
 
 
-def format_device_ticket(ticket: DeviceTicket, swarm_name: str, founder: Key, multiaddrs: Iterable[str]) -> str:
+def format_device_ticket(
+    ticket: DeviceTicket, swarm_name: str, founder: Key, multiaddrs: Iterable[str], home: Path
+) -> str:
+    """Return the text of a ticket whose holder reaches the founder at `multiaddrs`, or through the relays in `home`."""
     endpoints = tuple(host_and_port(Multiaddr(address)) for address in multiaddrs)
-    if not endpoints:
-        raise ConfigError("Light devices need an open port at the founder.", "Start the founder with `listen`.")
+    relays = tuple(relay.to_bytes() for relay in read_relays(home))
     label = slugify_swarm_name(swarm_name)
-    return str(TicketFields(TicketKind.LIGHT_DEVICE, label, ticket.secret, founder.public, ticket.last_day, endpoints))
+    kind = TicketKind.LIGHT_DEVICE
+    return str(TicketFields(kind, label, ticket.secret, founder.public, ticket.last_day, endpoints, relays=relays))

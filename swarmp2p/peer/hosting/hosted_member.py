@@ -77,6 +77,7 @@ from swarmp2p.peer.status.status_text import list_first_names
 if TYPE_CHECKING:
     from swarmp2p.peer.hosting.admission import MemberTicketServer
     from swarmp2p.peer.hosting.member_validator import MemberValidator
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 _log = logging.getLogger(__name__)
 
@@ -434,10 +435,11 @@ def _with_stored_options(options: PeerOptions, description: HomeDescription, hom
 
 def _open_reach(home: Home, description: HomeDescription, options: PeerOptions) -> Reach:
     stored = load_manifest(description.manifest).settings if description.manifest.exists() else PeerSettings()
+    is_gateway = LearnerCapabilities(options.learner).combines_updates
     return Reach(
         home,
         options.local_settings(stored),
-        takes_guests=description.role in (Role.FOUNDER, Role.PARTNER),
+        takes_guests=description.role in (Role.FOUNDER, Role.PARTNER) or is_gateway,
         uses_relays=description.role is not Role.MANUAL or description.invitation is not None,
     )
 

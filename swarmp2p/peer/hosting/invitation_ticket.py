@@ -14,12 +14,12 @@ from swarmp2p.common.identity import (
     peer_id_from_public_key,
     public_key_from_peer_id,
 )
+from swarmp2p.common.relay_pass import RelayPass
 from swarmp2p.common.ticket_format import DAMAGED_TICKET_HINT, TicketFields, TicketKind, malformed_endpoint_error
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.address_book import AddressBook
-from swarmp2p.dataplane.dialing.relay_access import RelayPass
 from swarmp2p.dataplane.dialing.relay_list import RelayList
 from swarmp2p.dataplane.network.addresses import format_host_port, tcp_multiaddr
 

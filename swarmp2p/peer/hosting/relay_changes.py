@@ -13,12 +13,13 @@ from pathlib import Path
 import trio
 
 from swarmp2p.common.home import Home
+from swarmp2p.common.relay_pass import RelayPass
 from swarmp2p.common.ticket_format import MAX_RELAYS
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import Relays
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address
-from swarmp2p.dataplane.dialing.relay_access import RETIREMENT_SECONDS, RelayPass, RelayString
+from swarmp2p.dataplane.dialing.relay_access import RETIREMENT_SECONDS, RelayString
 from swarmp2p.dataplane.dialing.relay_list import RelayList, decode_passes, encode_passes
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile

@@ -10,9 +10,10 @@ import trio
 from multiaddr import Multiaddr
 
 from swarmp2p import timeouts
+from swarmp2p.common.relay_pass import MAX_ENDPOINTS_PER_RELAY
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.config import PeerSettings
-from swarmp2p.dataplane.dialing.relay_access import MAX_ENDPOINTS_PER_RELAY, RelayString
+from swarmp2p.dataplane.dialing.relay_access import RelayString
 from swarmp2p.dataplane.network.addresses import (
     addresses_to_announce,
     check_can_listen,

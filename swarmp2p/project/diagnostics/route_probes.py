@@ -8,13 +8,12 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
 from swarmp2p.common.identity import Key
+from swarmp2p.common.relay_pass import CALL, RelayPass
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP
 from swarmp2p.dataplane.dialing.address_book import AddressBook
 from swarmp2p.dataplane.dialing.dialer import Dialer, NoRouteError, UnsupportedProtocolError
-from swarmp2p.dataplane.dialing.relay_access import RelayPass
-from swarmp2p.dataplane.dialing.relay_protocol import CALL
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.interface import Target
 from swarmp2p.peer.status.connectivity import UNREACHABLE_RELAY_HINT

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 from swarmp2p.common.http_client import find_proxy_for_url
+from swarmp2p.common.relay_pass import RelayPass
 from swarmp2p.common.urls import extract_host_port_string, is_loopback_url, redact_url
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.types import Address
-from swarmp2p.dataplane.dialing.relay_access import RelayPass
 from swarmp2p.dataplane.network.addresses import format_host_port
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.project.reviews.markdown import code_span, format_table, join_paragraphs

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 import pytest
 
 from swarmp2p.common.identity import Key
+from swarmp2p.common.relay_pass import RelayPass
 from swarmp2p.control.terms.roster_facts import Admission, Revocation, Withdrawal
 from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.core.types import Status
-from swarmp2p.dataplane.dialing.relay_access import RelayPass
 from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting import admission, invitation_ticket, issued_tickets
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
