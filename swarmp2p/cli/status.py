@@ -59,6 +59,9 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     time that it spent training, transferring and waiting in its last round, and another names the member that sets the
     pace. The exit code is 1 if the peer waits in vain for the blockchain or for a block.
 
+    With the home of a founder or a gateway, the output says how many light devices were heard and when, and names the
+    first of those that were clipped or are silent.
+
     The --wait-* options, which are meant for scripts, first wait for a condition. The exit code is 1 if it is not met.
     """
     from swarmp2p.cli.status_report import StatusReport

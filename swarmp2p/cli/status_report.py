@@ -17,12 +17,14 @@ from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.contributions import describe_shortfall
 from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.training_summary import ModelSummary, TrainingSummary, describe_uncounted_merges
-from swarmp2p.core.types import Phase
+from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.ml.boosting.model import Stage
+from swarmp2p.peer.devices.activity import ignore_record_errors
+from swarmp2p.peer.devices.overview import describe_devices, list_devices, summarize_devices
 from swarmp2p.peer.files.home_summary import read_training_summary
 from swarmp2p.peer.files.role_file import KnownRoles
-from swarmp2p.peer.files.roster_file import read_roster_names
+from swarmp2p.peer.files.roster_file import RosterFile, read_roster_names
 from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.hosting.outdated_founder import read_missing_merge
 from swarmp2p.peer.status.member_versions import describe_version_differences
@@ -75,6 +77,7 @@ class StatusReport:
         self._fit = FitProgress.read(manifest_file.parent, expand_user(home), terms, view, self._names)
         self._has_best_model = kind_in(manifest_file.parent).has_best_model
         self._is_outdated = read_missing_merge(expand_user(home), terms.contract) is not None
+        self._devices = _read_devices(expand_user(home), terms, self._names)
         self.health = read_chain_health(expand_user(home))
 
     def to_json(self) -> dict[str, Any]:
@@ -96,6 +99,7 @@ class StatusReport:
             "round_seconds": self._peer.get("round_seconds"),
             "lack_of_mergers": self._peer.get("lack_of_mergers"),
             "relays": self._peer.get("relays", []),
+            "devices": self._devices,
         }
         if self.health is not None:
             status["validator"] = asdict(self.health)
@@ -125,6 +129,7 @@ class StatusReport:
             describe_update_visibility(self._terms, self._contributions),
             describe_privacy_budget(self._terms),
             *(_describe_member(each, has_stopped=self._view.phase is Phase.STOPPED) for each in members),
+            *describe_devices(self._devices, time.time()),
             *map(_describe_relay, status["relays"]),
             *self._describe_contributions(),
             describe_version_differences(status["versions"], self._peer.get("address")),
@@ -169,6 +174,15 @@ class StatusReport:
             yield from (f"  {each}" for each in self._contributions)
             yield from (f"Warning: {text}" for text in map(describe_shortfall, self._contributions) if text)
         yield describe_uncounted_merges(self._tally)
+
+
+def _read_devices(home: Path, terms: Manifest, names: Mapping[Address, str]) -> dict[str, Any] | None:
+    """Summarize the home's light devices, unless it takes part in another founder's swarm."""
+    with ignore_record_errors():
+        roster = RosterFile(home, terms.founders[0]).current
+        if roster.entries:
+            return summarize_devices(list_devices(home, roster.revoked_tickets, names, time.time()), time.time())
+    return None
 
 
 def _describe_origin(model: ModelSummary) -> str:

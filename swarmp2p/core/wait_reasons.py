@@ -35,6 +35,8 @@ class WaitReason(Enum):
     """The round needs members that are suspended after a failed secure aggregation."""
     TOO_FEW_UPDATES = "too_few_updates"
     """All awaited members have submitted, but the round needs `Wait.count` more updates."""
+    DEVICES = "devices"
+    """No gateway has enough new differences from its light devices. Only a running peer can tell."""
     SCORES = "scores"
     """This member's vote on the latest model depends on the scores of these members."""
     STOP_VOTE = "stop_vote"

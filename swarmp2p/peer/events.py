@@ -223,6 +223,14 @@ class Status(_CidReprMixin, _JsonMixin):
     """Why this member has too few rows to send an update, and how it can consent, or None if it has enough."""
     names: Mapping[str, str] = field(default_factory=dict, hash=False, compare=False)
     """The name of each member by its address, in a swarm whose members have joined with tickets."""
+    devices: Mapping[str, Any] | None = field(default=None, hash=False)
+    """The light devices of all gateways at the founder, and a gateway's own elsewhere, or None. It lags by some seconds.
+
+    The keys "count", "heard", "heard_last_hour", "heard_last_day" and "readers" have numbers, "last_heard" has a Unix
+    time, and "gateways" has the number of devices by gateway. "clipped" counts the devices whose last difference was
+    clipped, "silent" those that were last heard over a day ago, and "unheard" those that never were. "clipped_names",
+    "silent_names" and "unheard_names" name up to ten of each.
+    """
 
     @property
     def actions(self) -> tuple[str, ...]:

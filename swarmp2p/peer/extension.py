@@ -6,7 +6,7 @@ documents, serves named streams, checks the steps of a round, and receives event
 
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing
+from contextlib import AbstractAsyncContextManager, aclosing, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -23,6 +23,7 @@ from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.network.interface import PREFIX, ProtocolRefusedError, Stream, StreamHandler
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
+from swarmp2p.peer.devices.activity import ignore_record_errors, open_activity
 from swarmp2p.peer.devices.servers import describe_servers
 from swarmp2p.peer.documents import DocumentStore, DocumentType, content_id, require_protocol_name
 from swarmp2p.peer.events import Event
@@ -302,6 +303,16 @@ class Swarm:
         """
         addresses = {member: texts for member, texts in (await self.contract.addresses()).items() if member in members}
         self._peer.extensions.device_servers = describe_servers(addresses)
+
+    def record_device_step(self, combined: Collection[str], clipped: Collection[str]) -> None:
+        """Record for `Status.devices` whose differences a gateway has just used. This blocks, so call it in the learner.
+
+        Args:
+            combined: The digests of those devices' tickets, as in their passes.
+            clipped: Those of them whose differences were clipped.
+        """
+        with ignore_record_errors(), closing(open_activity(self.home)) as activity:
+            activity.add_step(combined, clipped, self.now)
 
     @property
     def revoked_tickets(self) -> frozenset[str]:

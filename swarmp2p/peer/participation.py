@@ -20,6 +20,7 @@ from swarmp2p.peer.hosting.hosted_member import HostedMember
 from swarmp2p.peer.hosting.membership import Membership
 from swarmp2p.peer.hosting.membership_report import name_members
 from swarmp2p.peer.main_loop import PeerMainLoop
+from swarmp2p.peer.record.device_reports import DeviceReports
 from swarmp2p.peer.record.merged_models import MergedModels, load_final_model
 from swarmp2p.peer.runtime.round_stream import CompletedRoundStream
 from swarmp2p.peer.status.judgment_warning import JudgmentMonitor
@@ -96,6 +97,7 @@ class Participation:
                 self.main_loop,
                 self._evaluation,
                 self._timer,
+                DeviceReports(ctx),
             )
             for service in services:
                 nursery.start_soon(service.run)

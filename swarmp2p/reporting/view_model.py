@@ -133,6 +133,7 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
         "seconds": _median_round_phase_durations(state),
         "seconds_per_round": _estimate_seconds_per_round(state),
         "members": _members_json(state, summary),
+        "devices": (state.own or {}).get("devices"),
         "money": _stakes_and_rewards_json(state),
     }
 

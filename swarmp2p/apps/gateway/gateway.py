@@ -118,6 +118,7 @@ class Gateway:
         self._velocity = step.change if self._velocity is None else MOMENTUM * self._velocity + step.change
         self._weights = add_flattened(self._weights, self._velocity)
         self._stepped_rows = step.rows
+        self._swarm.record_device_step(step.heard, step.clipped)
         _log.info(
             "Combined the differences of %d devices, of which %d were clipped", len(step.heard), len(step.clipped)
         )
@@ -158,6 +159,18 @@ class Gateway:
         self._start = self._velocity = None
         self._downloads = Downloads()
         self._memory.clear()
+
+    def default_terms(self, members: int, may_mask: bool) -> dict[str, dict[str, Any]]:
+        """Give a new swarm no end, because devices keep collecting data. `create` calls this.
+
+        Args:
+            members: Unused here.
+            may_mask: Unused here.
+
+        Returns:
+            A part of a draft.
+        """
+        return {"rounds": {"max_rounds": "unlimited"}}
 
     # The extension
 
@@ -257,7 +270,7 @@ def _require_trainer(pass_: DevicePass) -> None:
         raise DeviceRefusal(
             HTTPStatus.FORBIDDEN,
             f"{pass_.name} has a reader's ticket, so it cannot train.",
-            "Omit `learner`, or ask the founder for a ticket from device_ticket().",
+            "Use `swarmp2p export`, or omit `learner`. To train, ask the founder for a light device's ticket.",
         )
 
 

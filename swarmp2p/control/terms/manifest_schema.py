@@ -107,6 +107,20 @@ def make_integer_value_format(minimum: int, maximum: int) -> ManifestValueFormat
     return ManifestValueFormat(read)
 
 
+def _read_member_count(value: Any) -> int:
+    try:
+        return int(make_integer_value_format(1, 256).read(value))
+    except ValueError as error:
+        if isinstance(value, int) and value > 256:
+            raise ValueError(
+                f"{error}, and a larger fleet needs light devices (docs/guides/operations/fleet.md)"
+            ) from None
+        raise
+
+
+_MEMBER_COUNT_FORMAT = ManifestValueFormat(_read_member_count)
+
+
 def make_float_value_format(minimum: float, maximum: float, scale: int | None = None) -> ManifestValueFormat:
     """Return the parser and serializer for a finite number within inclusive bounds.
 
@@ -490,7 +504,7 @@ invite_signatures founders, which must be more than `colluders` if there are sev
 admit anyone and therefore controls the swarm, so all members must trust it.""", signed=True),
         "invite_signatures": TomlKeySpec(make_integer_value_format(1, 64), "k_invite",
             lambda m: default_invite_signature_threshold(len(m.founders), m.f, m.contracts), signed=True),
-        "initial": TomlKeySpec(make_integer_value_format(1, 256), "initial_members", lambda m: len(m.founders),
+        "initial": TomlKeySpec(_MEMBER_COUNT_FORMAT, "initial_members", lambda m: len(m.founders),
             "The number of members that round 1 waits for.", signed="initial_members"),
         "colluders": TomlKeySpec(make_integer_value_format(0, 127), "f", lambda m: colluders_by_default(m.initial_members),
             _tolerated_colluders_toml_comment, signed=True),

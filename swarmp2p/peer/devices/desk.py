@@ -5,17 +5,28 @@ founder and members with such routes serve merged models, because the others hav
 """
 
 import logging
+import math
 from dataclasses import replace
 from http import HTTPStatus
 
 import trio
 
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
+from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN
 from swarmp2p.core.errors import ConfigError, ContentUnavailable
-from swarmp2p.core.types import Address
+from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
-from swarmp2p.device.protocol import MODEL_ROUTE, PASS_ROUTE, ROUTE_PREFIX, VERSION, DeviceRefusal, Message
+from swarmp2p.device.protocol import (
+    DEFAULT_RETURN_SECONDS,
+    MODEL_ROUTE,
+    PASS_ROUTE,
+    ROUTE_PREFIX,
+    VERSION,
+    DeviceRefusal,
+    Message,
+)
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.devices.activity import Contact, DeviceActivity, ignore_record_errors, open_activity
 from swarmp2p.peer.devices.merged_models import MergedModelDownloads
 from swarmp2p.peer.devices.passes import (
     DEVICE_TICKETS_FILE,
@@ -29,6 +40,11 @@ from swarmp2p.peer.devices.passes import (
 
 _log = logging.getLogger(__name__)
 
+CHECK_INS_PER_SECOND = 5
+"""The rate to which a member slows its devices down, however fast the swarm's pace is."""
+RECORD_INTERVAL = 5.0
+"""Seconds within which a device's further requests count as the same contact."""
+
 
 class DeviceDesk:
     """The handler of all requests below `/device/` in one contract."""
@@ -38,6 +54,9 @@ class DeviceDesk:
         self._models = MergedModelDownloads(ctx.site.home.path, ctx.content.scratch)
         self._deleted = ctx.site.roster.current.deleted
         self._tickets: DeviceTickets | None = None
+        self._activity: DeviceActivity | None = None
+        self._heard: dict[str, float] = {}
+        """The time of each ticket's last recorded contact."""
         self._logged_errors: set[type[Exception]] = set()
 
     async def answer(self, caller: Address, target: bytes, body: bytes) -> HttpResponse:
@@ -75,6 +94,8 @@ class DeviceDesk:
             answer = await handler(pass_, request)
         else:
             raise DeviceRefusal(HTTPStatus.NOT_FOUND, "It is not a gateway.")
+        await self._record_contact(pass_)
+        answer = replace(answer, head={**answer.head, **self._describe_pace()})
         days_left = (pass_.expires - self._ctx.clock()) / SECONDS_PER_DAY
         should_renew = pass_.is_renewable and days_left < RENEWABLE_PASS_DAYS / 2
         return replace(answer, head={**answer.head, **self._list_routes(), "should_renew": should_renew})
@@ -83,6 +104,31 @@ class DeviceDesk:
         tls = self._ctx.tls
         relays = () if tls is None else tls.dialer.book.relays
         return {"servers": self._ctx.extensions.device_servers, "relays": [relay.to_bytes().hex() for relay in relays]}
+
+    async def _record_contact(self, pass_: DevicePass) -> None:
+        ctx = self._ctx
+        now = ctx.clock()
+        if abs(now - self._heard.get(pass_.ticket, 0)) < RECORD_INTERVAL:
+            return
+        self._heard[pass_.ticket] = now
+        contact = Contact(pass_.ticket, pass_.name, pass_.max_weight > 0, ctx.store.me, now)
+        with ignore_record_errors():
+            self._activity = self._activity or await trio.to_thread.run_sync(open_activity, ctx.site.home.path)
+            await trio.to_thread.run_sync(self._activity.add, [contact])
+
+    def _describe_pace(self) -> dict[str, object]:
+        seconds = max(self._ctx.manifest.every or DEFAULT_RETURN_SECONDS, len(self._heard) / CHECK_INS_PER_SECOND)
+        return {"return_after": math.ceil(seconds), "has_ended": self._has_ended()}
+
+    def _has_ended(self) -> bool:
+        """Return whether this member has the last model of a stopped swarm, and the founder has ordered no more."""
+        ctx = self._ctx
+        if ctx.view.phase is not Phase.STOPPED or ctx.store.applied != ctx.view.head:
+            return False
+        roster, contract = ctx.site.roster.current, ctx.manifest.contract
+        order = roster.open_order(contract)
+        is_reopening = order is not None and order.action in (CONTINUE, RETURN)
+        return not (is_reopening or roster.raised_limit(contract, ctx.view) or roster.successors(contract))
 
     def _require_valid(self, pass_: DevicePass) -> None:
         if pass_.ticket in self._ctx.site.roster.current.revoked_tickets:

@@ -7,11 +7,12 @@ Only revocations enter the roster.
 import hashlib
 import math
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, Self, TypeAlias
 
 from swarmp2p.common.files import SqliteStoreBase
 from swarmp2p.common.identity import Key
@@ -87,6 +88,16 @@ class DeviceTicket:
     def digest(self) -> str:
         return hashlib.sha256(self.secret).hexdigest()
 
+    @classmethod
+    def generate(cls, name: str, max_weight: int, days: float | None, last_day: int) -> Self:
+        return cls(name, secrets.token_bytes(TICKET_SECRET_LENGTH_BYTES), max_weight, days, last_day)
+
+    def has_expired(self, now: float) -> bool:
+        """Return whether it is too late for the first use, or the days since that are over."""
+        if self.first_use is None:
+            return now // SECONDS_PER_DAY > self.last_day
+        return self.days is not None and now >= self.first_use + self.days * SECONDS_PER_DAY
+
 
 class DeviceTickets(SqliteStoreBase):
     """The light tickets that a founder has issued, with an index by name and by secret."""
@@ -99,15 +110,30 @@ class DeviceTickets(SqliteStoreBase):
             row = db.execute(f"{_SELECT} WHERE name = ?", (name,)).fetchone()
         return None if row is None else DeviceTicket(*row)
 
+    def find_by_digest(self, digest: str) -> DeviceTicket | None:
+        with self._mutex:
+            row = self._db.execute(f"{_SELECT} WHERE digest = ?", (digest,)).fetchone()
+        return None if row is None else DeviceTicket(*row)
+
+    def all(self) -> list[DeviceTicket]:
+        """Return the tickets in the order in which they were issued."""
+        with self._mutex:
+            return [DeviceTicket(*row) for row in self._db.execute(f"{_SELECT} ORDER BY rowid")]
+
     def add(self, name: str, max_weight: int, days: float | None, last_day: int) -> DeviceTicket:
         """Store a new ticket, in place of any that has this name."""
-        ticket = DeviceTicket(name, secrets.token_bytes(TICKET_SECRET_LENGTH_BYTES), max_weight, days, last_day)
-        with self._transaction(flush=True) as db:
-            db.execute(
-                "INSERT OR REPLACE INTO tickets VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                (*asdict(ticket).values(), ticket.digest),
-            )
+        ticket = DeviceTicket.generate(name, max_weight, days, last_day)
+        self._insert("REPLACE", [ticket])
         return ticket
+
+    def add_missing(self, tickets: Iterable[DeviceTicket]) -> None:
+        """Store those of many unused tickets whose names are free, with one flush."""
+        self._insert("IGNORE", tickets)
+
+    def _insert(self, on_conflict: str, tickets: Iterable[DeviceTicket]) -> None:
+        rows = ((each.name, each.secret, each.max_weight, each.days, each.last_day, each.digest) for each in tickets)
+        with self._transaction(flush=True) as db:
+            db.executemany(f"INSERT OR {on_conflict} INTO tickets VALUES (?, ?, ?, ?, ?, NULL, NULL, ?)", rows)
 
     def trade(self, secret: bytes, caller: Address, now: float) -> DevicePass:
         """Return the pass for a ticket, whose first use binds it to the key `caller`. Raise `DeviceRefusal` otherwise."""
@@ -117,7 +143,7 @@ class DeviceTickets(SqliteStoreBase):
                 raise DeviceRefusal(HTTPStatus.FORBIDDEN, "The founder does not know this ticket.", NEW_TICKET_HINT)
             ticket = DeviceTicket(*row)
             if ticket.holder is None:
-                if now // SECONDS_PER_DAY > ticket.last_day:
+                if ticket.has_expired(now):
                     raise DeviceRefusal(HTTPStatus.FORBIDDEN, "This ticket has expired unused.", NEW_TICKET_HINT)
                 db.execute("UPDATE tickets SET holder = ?, first_use = ? WHERE name = ?", (caller, now, ticket.name))
                 ticket = replace(ticket, holder=caller, first_use=now)
@@ -130,3 +156,11 @@ class DeviceTickets(SqliteStoreBase):
         start = now if ticket.days is None else ticket.first_use or now
         expires = math.ceil(start + (ticket.days or RENEWABLE_PASS_DAYS) * SECONDS_PER_DAY)
         return DevicePass(ticket.name, ticket.digest, caller.hex(), ticket.max_weight, expires, ticket.days is None)
+
+
+def read_device_tickets(home: Path) -> list[DeviceTicket]:
+    """Return the light tickets that a home has issued, if any."""
+    if not (home / DEVICE_TICKETS_FILE).exists():
+        return []
+    with closing(DeviceTickets(home)) as tickets:
+        return tickets.all()

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import trio
 
@@ -71,6 +71,8 @@ class ExtensionHooks:
     guards: list[Callable[[Work], AbstractAsyncContextManager[object]]] = field(default_factory=list)
     device_routes: dict[str, "DeviceHandler"] = field(default_factory=dict)
     device_servers: list[str] = field(default_factory=list)
+    device_summary: Mapping[str, Any] | None = None
+    """The latest value of `Status.devices`."""
     owns_weights: bool = False
     """Whether an extension loads models of its own into the learner, so that one round need not continue another."""
 

@@ -1,7 +1,8 @@
 """The rules for when missed or slow rounds are a problem.
 
 The peer writes its problems to its status file, from which `swarmp2p health`, the dashboard and the metrics read them.
-Waiting is no problem while it is expected: for members to join, during a pause, or for a round of the usual length.
+Waiting is no problem while it is expected: for members to join, for light devices, during a pause, or for a round of
+the usual length.
 """
 
 from swarmp2p.common.durations import format_duration
@@ -41,7 +42,8 @@ def describe_missed_rounds(view: View, store: LocalState, error: str | None) -> 
 
 def describe_stall(view: View, store: LocalState, wait: WaitReport | None, last_round: float | None, now: float) -> str:
     """Say that no merge has come for too long, or return "". `last_round` is the last round's duration in seconds."""
-    if wait is not None and wait.reason == WaitReason.JOINING.value:  # Sites often join days apart.
+    # Sites often join days apart, and light devices may sleep for as long.
+    if wait is not None and wait.reason in (WaitReason.JOINING.value, WaitReason.DEVICES.value):
         return ""
     if wait is not None and wait.is_problem:
         limit = MAX_WAIT_FOR_ABSENT_MEMBERS

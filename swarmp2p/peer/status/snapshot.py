@@ -102,6 +102,7 @@ def build_status(
         pending_orders=tuple(pending_orders),
         pace_setter=pace_setter,
         sit_out_reason=ctx.store.sit_out_reason or None,
+        devices=ctx.extensions.device_summary,
     )
 
 

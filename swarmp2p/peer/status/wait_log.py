@@ -10,7 +10,7 @@ from swarmp2p.common.durations import format_duration
 from swarmp2p.common.identity import keccak256
 from swarmp2p.core.decisions.waits import find_wait
 from swarmp2p.core.pacing import training_start_time
-from swarmp2p.core.wait_reasons import Wait, WaitReason
+from swarmp2p.core.wait_reasons import MemberState, Wait, WaitReason
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.status.connectivity import explain_why_no_member_is_connected
 from swarmp2p.peer.status.round_log import replace_addresses
@@ -25,7 +25,16 @@ _WAITS_FOR_UPDATES = (WaitReason.WORK, WaitReason.UPDATES, WaitReason.TRAINERS, 
 
 
 def current_wait(ctx: Context) -> Wait | None:
-    return find_wait(ctx.view, ctx.store, ctx.config, ctx.settings, ctx.monotonic_time(), keccak256)
+    wait = find_wait(ctx.view, ctx.store, ctx.config, ctx.settings, ctx.monotonic_time(), keccak256)
+    return Wait(WaitReason.DEVICES) if wait is not None and _is_wait_for_devices(ctx, wait) else wait
+
+
+def _is_wait_for_devices(ctx: Context, wait: Wait) -> bool:
+    """Return whether a round lacks updates only because the gateways have no news, which may last for any time."""
+    is_idle_gateway = bool(ctx.extensions.device_routes) and ctx.store.sits_out_until is not None
+    is_anyone_absent = any(member.state in (MemberState.OFFLINE, MemberState.LEFT) for member in wait.members)
+    lacks_updates = wait.reason in (WaitReason.PROMISED_MEMBERS, WaitReason.UPDATES, WaitReason.TOO_FEW_UPDATES)
+    return is_idle_gateway and lacks_updates and not (ctx.view.count or is_anyone_absent)
 
 
 def report_current_wait(ctx: Context, tickets: Sequence[str] = ()) -> WaitReport | None:
@@ -110,7 +119,7 @@ class WaitLog:
             return
         self._checked_at = now
         wait = current_wait(ctx)
-        is_waiting = wait is not None and wait.reason is not WaitReason.PAUSE
+        is_waiting = wait is not None and wait.reason not in (WaitReason.PAUSE, WaitReason.DEVICES)
         elapsed = self._schedule.check((ctx.view.round, ctx.view.phase) if is_waiting else None, now)
         # If no member is reachable, that is the cause, and the monitor has its own warning.
         if self.isolation.check(now) or elapsed is None:

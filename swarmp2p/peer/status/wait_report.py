@@ -25,6 +25,7 @@ _PHRASES: Mapping[WaitReason, str] = {
     WaitReason.MASKING_PARTNERS: "{names}, because secure aggregation needs every site",
     WaitReason.SUSPENSION: "{names}, suspended after a failed secure aggregation",
     WaitReason.TOO_FEW_UPDATES: "{count} more update{s}, because too few members are active",
+    WaitReason.DEVICES: "light devices to upload",
     WaitReason.SCORES: "the validation scores of {names}",
     WaitReason.STOP_VOTE: "the vote to stop, because the training has ended",
     WaitReason.SIGNERS: "{count} more member{s} to come online and merge the round in place of {names}",

@@ -3,7 +3,7 @@
 import { drawCurves, drawTable, drawTimes, forgetCurves, redraw } from "./chart.js";
 import { byId, capital, duration, el, fill, serverNow, setNow, stopClock, tick, whole } from "./dom.js";
 import { drawModels } from "./lineage.js";
-import { drawEnd, drawFigures, drawHappenings, drawHead, drawMembers, drawMoney, drawOwn, drawRound, drawSilence, drawSites, peerProblem } from "./sections.js";
+import { drawDevices, drawEnd, drawFigures, drawHappenings, drawHead, drawMembers, drawMoney, drawOwn, drawRound, drawSilence, drawSites, peerProblem } from "./sections.js";
 
 const MEMBERS = 12, MODELS = 10, HAPPENINGS = 10, SCORES = 50;
 /** Seconds without a sign that the summary is current, after which the page says so. The server sends one every two. */
@@ -63,6 +63,7 @@ async function loadSummary() {
   if (isOtherSwarm) forgetSwarm();
   drawHead(summary);
   if (summary.round) {
+    drawDevices(summary.devices);
     drawOwn(summary);
     drawMoney(summary.money);
   }

@@ -181,6 +181,26 @@ function drawUnreached([tried, ...mends]) {
   fill(byId("unreached"), [tried, mends], () => notice([tried, ...mends]));
 }
 
+export function drawDevices(devices) {
+  byId("devices").hidden = !devices?.count;
+  if (!devices?.count) return;
+  const group = (title, key) => {
+    const names = devices[`${key}_names`], others = devices[key] - names.length;
+    return names.length ? [title, listed(others ? [...names, `${whole(others)} more`] : names)] : null;
+  };
+  const gateways = Object.entries(devices.gateways);
+  fill(byId("devices-facts"), devices, () => [
+    ["Heard", `${whole(devices.heard)} of ${whole(devices.count)}`],
+    ["In the last day", whole(devices.heard_last_day)],
+    ["In the last hour", whole(devices.heard_last_hour)],
+    ["Latest check-in", since(devices.last_heard)],
+    group("Clipped", "clipped"),
+    group("Silent for a day", "silent"),
+    group("Not heard yet", "unheard"),
+    gateways.length > 1 ? ["Gateways", gateways.map(([name, count]) => `${whole(count)} at ${name}`).join(", ")] : null,
+  ].filter(Boolean).map(([title, value]) => [el("dt", {}, title), el("dd", {}, value)]));
+}
+
 export function drawOwn({ own, members, swarm }) {
   byId("own").hidden = !own;
   const named = (text) => text?.replace(/\b0x[0-9a-f]{40}\b/g, (id) => nameOf(members.find((each) => each.id === id || each.key === id) ?? { id }));
