@@ -11,6 +11,7 @@ from click.core import ParameterSource
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.home_chain import use_chain
+from swarmp2p.cli.light_device import load_gateway
 from swarmp2p.cli.run import exit_for_restart_on_error, open_peer_and_train_until_stopped
 from swarmp2p.cli.run_output import create_run_output
 from swarmp2p.cli.swarm_selection import choose_manifest, find_project
@@ -24,8 +25,23 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 @click.argument("names", nargs=-1, metavar="[DEVICE...]")
 @click.option(
     "--devices",
-    type=options.IntegerRange(1, 255),
-    help="Number of devices, which are named device-1, device-2 and so on. Raise the number to add devices.",
+    type=options.IntegerRange(1),
+    help="Number of devices with a full peer, up to 255. They are named device-1, device-2 and so on. Raise the number to "
+    "add devices.",
+)
+@click.option(
+    "--light",
+    multiple=True,
+    metavar="NUMBER|NAME,...",
+    help="Number of light devices, which are named light-1, light-2 and so on, or their names. The founder's node is then "
+    "their gateway, and each DEVICE can be a further one. May be repeated.",
+)
+@click.option(
+    "--reader",
+    "readers",
+    multiple=True,
+    metavar="NAME,...",
+    help="Names of readers, which can only download merged models and releases with `swarmp2p export`. May be repeated.",
 )
 @options.peer_home_option
 @click.option(
@@ -66,23 +82,28 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     "--days",
     type=options.NumberRange(0.0, 36_500, min_open=True),
     help="For new tickets: number of days until the device's membership expires.  [default: 365, renewed "
-    "automatically in a swarm without an end]",
+    "automatically in a swarm without an end, and always for a light device or a reader]",
 )
 @click.option(
     "--max-weight",
     type=options.IntegerRange(1, 2**32 - 1),
-    help="For new tickets: maximum aggregation weight (number of samples) of the device.  [default: no limit]",
+    help="For new tickets: maximum aggregation weight (number of samples) of the device.  [default: no limit, or 1000 "
+    "for a light device]",
 )
 @click.option(
     "--ticket-days",
     type=options.IntegerRange(1, 3650),
-    help="For new tickets: number of days within which the device must join.  [default: 30]",
+    help="For new tickets: number of days within which the device must join.  [default: 30, or 365 for a light device "
+    "or a reader]",
 )
 @click.option(
     "--renew", multiple=True, metavar="DEVICE", help="Withdraw this device's unused ticket and issue a new one."
 )
 @click.option(
-    "--revoke", multiple=True, metavar="DEVICE", help="Make the other devices disconnect from this one and expel it."
+    "--revoke",
+    multiple=True,
+    metavar="DEVICE",
+    help="Make the other devices disconnect from this one and expel it, or end the access of a light device or a reader.",
 )
 @click.option(
     "--replace",
@@ -136,6 +157,7 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 @click.option(
     "--members", is_flag=True, help="List the devices with their states, the progress of the orders, and the releases."
 )
+@click.option("--all", "lists_all", is_flag=True, help="For --members: list each light device, however many there are.")
 @click.option(
     "--experiment",
     metavar="NAME",
@@ -162,13 +184,17 @@ def fleet_command(
     relay: tuple[str, ...] = (), mdns: bool = False, replace: tuple[str, ...] = (), rollback: str | None = None,
     more_rounds: int | None = None, members: bool = False, experiment: str | None = None, start_from: str | None = None,
     recover: bool = False, release: str | None = None, model: str | None = None,
-    weight_limits: tuple[tuple[str, int], ...] = (), delete_experiment: str | None = None, **ticket_options: Any,
+    weight_limits: tuple[tuple[str, int], ...] = (), delete_experiment: str | None = None,
+    light: tuple[str, ...] = (), readers: tuple[str, ...] = (), lists_all: bool = False, **ticket_options: Any,
 ) -> None:  # fmt: skip
     """Create a swarm for edge devices, and issue their tickets.
 
     Run this command in a directory with draft.toml and the initial model. It writes one ticket file for each DEVICE, or
     for a number of --devices, to tickets/. A device joins with `swarmp2p run MODULE:LEARNER --ticket FILE`. It runs its
     own learner, and accepts the swarm's settings without a review.
+
+    For more than 255 devices, or for devices that are rarely online together, pass --light. Such a device runs the same
+    command without a peer, and checks in at the founder's node or at another gateway.
 
     The command keeps running as the founder's node, which admits the devices and connects them, but does not train. You
     can stop it at any time, and run it again to resume. To add devices, run it with more names or a higher number, also
@@ -181,12 +207,20 @@ def fleet_command(
     from swarmp2p.common.open_file_limit import raise_open_file_limit
     from swarmp2p.fleet.founder import FleetNodeOptions, add_tickets_to_running_fleet, can_start_node, plan_fleet
     from swarmp2p.fleet.founder_home import open_founder_records
+    from swarmp2p.fleet.light_tickets import expand_light_names, split_names
     from swarmp2p.fleet.orders import FleetOrders, OrderRequest
-    from swarmp2p.fleet.tickets import TicketRequest
+    from swarmp2p.fleet.tickets import MAX_FLEET_DEVICES, TicketRequest
     from swarmp2p.peer import SwarmPeer
 
     folder, manifest, home = Path(), Path(MANIFEST_FILE), home.expanduser()
-    request = TicketRequest([*names, *(f"device-{number + 1}" for number in range(devices or 0))], **ticket_options)
+    if (devices or 0) > MAX_FLEET_DEVICES:
+        raise click.UsageError(
+            f"A fleet has at most {MAX_FLEET_DEVICES} --devices with a full peer. For more, pass --light {devices} instead."
+        )
+    names = (*names, *(f"device-{number + 1}" for number in range(devices or 0)))
+    request = TicketRequest(names, light=expand_light_names(light), readers=split_names(readers), **ticket_options)
+    if lists_all and not members:
+        raise click.UsageError("--all needs --members.")
     orders = OrderRequest(revoke, replace, extend, stop, rollback, more_rounds, weight_limits, delete_experiment)
     if model is not None and release is None:
         raise click.UsageError("--model needs --release.")
@@ -198,7 +232,7 @@ def fleet_command(
             trio.run(FleetOrders(choose_manifest(click.get_current_context()), home, echo).recover)
         return
     if is_order:
-        if request.names or node_options != FleetNodeOptions() or any(ticket_options.values()):
+        if names or light or readers or node_options != FleetNodeOptions() or any(ticket_options.values()):
             raise click.UsageError("Orders and --members cannot be combined with devices or other options.")
         if stop + (rollback is not None) + (more_rounds is not None) > 1:
             raise click.UsageError("Pass only one of --stop, --rollback and --continue.")
@@ -211,9 +245,9 @@ def fleet_command(
                 trio.run(fleet.give, orders)
             if members:
                 with use_chain(home, manifest):
-                    trio.run(fleet.show_members)
+                    trio.run(fleet.show_members, lists_all)
         return
-    has_tickets = bool(request.names or request.renew or request.seats)
+    has_tickets = bool(names or light or readers or request.renew or request.seats)
     if has_tickets and (elsewhere := _find_swarm_elsewhere(home)) is not None:
         _refuse_node_options()
         with unwrapped():
@@ -237,7 +271,8 @@ def fleet_command(
             add_tickets_to_running_fleet(folder, manifest, home, request, output.print_message)
             return
         raise_open_file_limit()
-        create = partial(SwarmPeer.create, learner=None)
+        learner = None if node.gateway_model is None else load_gateway(node.gateway_model)
+        create = partial(SwarmPeer.create, learner=learner)
         run_with_safe_interrupts(
             open_peer_and_train_until_stopped, output, manifest, arguments, None, None, node, create
         )

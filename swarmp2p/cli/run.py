@@ -16,7 +16,7 @@ import trio
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.gc_tuning import restore_gc_frequency
-from swarmp2p.cli.light_device import is_light, refuse_peer_options
+from swarmp2p.cli.light_device import is_light, load_gateway, refuse_peer_options
 from swarmp2p.cli.pending_votes import announce_pending_votes
 from swarmp2p.cli.run_output import PlainTextRunOutput, create_run_output
 from swarmp2p.cli.signing import with_max_gas_price
@@ -105,6 +105,12 @@ def exit_for_restart_on_error() -> Iterator[None]:
     type=options.INPUT_FILE_TYPE,
     help="File with a device's ticket from `swarmp2p fleet`. The first run creates a key, downloads MANIFEST, and "
     "joins the swarm without a review. Later runs resume, with or without this option.",
+)
+@click.option(
+    "--gateway",
+    type=options.INPUT_FILE_TYPE,
+    metavar="MODEL",
+    help="Be a further gateway for light devices, in place of MODULE:LEARNER. MODEL is a copy of the swarm's initial model.",
 )
 @click.option("--once", is_flag=True, help="For a light device: check in once and exit, as for a cron job.")
 @click.option(
@@ -253,7 +259,7 @@ def _run_light_device(learner: str | None, home: Path, kwargs: Mapping[str, Any]
 
 def _run_learner_or_script(
     manifest: Path,
-    learner: str | None,
+    learner: str | Path | None,
     home: Path,
     alone: bool,
     unconfined: bool,
@@ -261,6 +267,12 @@ def _run_learner_or_script(
     kwargs: dict[str, Any],
 ) -> None:
     folder = find_project(manifest.parent)
+    if (gateway := kwargs.pop("gateway")) is not None:
+        if learner is not None or kwargs["weight"] is not None:
+            raise click.UsageError(
+                "A --gateway has no data of its own, so it takes neither MODULE:LEARNER nor --weight."
+            )
+        learner = gateway
     kwargs["outer"] = _pop_parent_swarm_options(kwargs, has_learner=learner is not None)
     overrides = {name: value for name in ("ranks", "launcher") if (value := kwargs.pop(name)) is not None}
     if learner is not None and overrides:
@@ -320,7 +332,7 @@ def _pop_parent_swarm_options(kwargs: dict[str, Any], *, has_learner: bool) -> "
 def execute_run_command(
     manifest: Path,
     home: Path,
-    trainer: "str | TrainingScriptRunner | None",
+    trainer: "str | Path | TrainingScriptRunner | None",
     *,
     ticket: Path | None = None,
     experiment: str | None = None,
@@ -338,8 +350,8 @@ def execute_run_command(
     """Implement `swarmp2p run`: set up the output, the training code and the optional services, and train as a member
     until the swarm stops.
 
-    `trainer` is a `MODULE:LEARNER` reference to the user's training object, or the settings for running the project's
-    training script. All other parameters are the command's options.
+    `trainer` is a `MODULE:LEARNER` reference to the user's training object, a gateway's model file, or the settings for
+    running the project's training script. All other parameters are the command's options.
 
     Returns:
         Whether a project has moved to another contract, so that the caller must start its script again.
@@ -368,12 +380,12 @@ def execute_run_command(
             {name: value for name, value in (peer_options | {"weight": weight}).items() if value not in (None, ())},
             None,
         )
-        if isinstance(trainer, str):
+        if isinstance(trainer, str | Path):
             if open_kwargs.get("share_results") == "nothing":
                 del open_kwargs["share_results"]
-            learner = load_learner(trainer)
+            learner = load_learner(trainer) if isinstance(trainer, str) else load_gateway(trainer)
             if weight is None:
-                _require_weight(trainer, learner)
+                _require_weight(str(trainer), learner)
             open_kwargs |= {"home": home, "learner": learner}
             if is_joining:  # The options below need the manifest before the peer opens.
                 _prepare_home(ticket, experiment, allow_validator, manifest, open_kwargs)

@@ -1,23 +1,26 @@
 """The founder's side of `swarmp2p fleet`, which founds a swarm for devices that run their own learner.
 
 The founder's node is an observer: it does not train, and no round waits for it. It answers the devices' tickets, gives
-them the initial model, and connects them to the blockchain and to each other.
+them the initial model, and connects them to the blockchain and to each other. In a fleet of light devices, it is their
+first gateway instead.
 """
 
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import trio
 from multiformats import CID
 
 from swarmp2p.common.default_outputs import install_output, staging_path
-from swarmp2p.common.experiment_names import current_experiment
+from swarmp2p.common.experiment_names import current_experiment, find_experiment_files
 from swarmp2p.common.file_names import BEST_MODEL_FILE, DRAFT_MANIFEST_FILE, INITIAL_MODEL_FILE, MANIFEST_FILE
 from swarmp2p.common.home import Home, key_of
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.draft import Draft
+from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.summary import join_with_and
@@ -26,15 +29,19 @@ from swarmp2p.core.errors import ConfigError, HomeLocked, SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.fleet.founder_home import ask_contract
 from swarmp2p.fleet.tickets import FleetTickets, TicketRequest
+from swarmp2p.ml.auto_method.model_files import match_method
+from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer import Round, SwarmPeer
 from swarmp2p.peer.files.roster_file import RosterFile
+from swarmp2p.peer.files.saved_models import list_saved_models
 from swarmp2p.peer.hosting.creating import load_own_swarm
 from swarmp2p.peer.hosting.experiments import has_experiment, is_switch_unfinished, select_experiment
 from swarmp2p.peer.hosting.home_description import is_usual_manifest
 from swarmp2p.peer.hosting.home_repair import repair_home
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.local_chain import EMBEDDED_CHAIN_WARNING
-from swarmp2p.peer.hosting.node_settings import NodeSettings, open_or_create_home
+from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings, open_or_create_home
+from swarmp2p.peer.hosting.start_model import parse_start_from
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.status.status_text import list_first_names
@@ -92,14 +99,18 @@ def plan_fleet(
         current = rounds = None
         if is_first or (folder / MANIFEST_FILE).exists():
             current = load_own_swarm(folder / MANIFEST_FILE, home, opened.key.address)
-        if current is not None and options.experiment in (None, current_experiment(home)):
-            rounds = _review_draft(folder / DRAFT_MANIFEST_FILE, current, home)
         is_new = not has_experiment(home, folder / MANIFEST_FILE, options.experiment)
+    tickets = FleetTickets(folder, home, report)
+    files = None if is_new else find_experiment_files(home, options.experiment)
+    if files is not None:
+        _refuse_light_devices_at_observer(files, request)
+    is_gateway = (bool(request.light) or tickets.has_light_devices()) and not (files and _is_observer(files))
+    if current is not None and options.experiment in (None, current_experiment(home)):
+        rounds = _review_draft(folder / DRAFT_MANIFEST_FILE, current, home, is_gateway=is_gateway)
     stored = NodeSettings.load(home)
     has_validators = options.validators
     if has_validators is None:
         has_validators = bool(stored.genesis) and not is_first and not (is_new and options.rpc)
-    tickets = FleetTickets(folder, home, report)
     planned = tickets.plan(request, has_validators=has_validators)
     arguments = CreateKeywords(
         home=home, manifest=folder / MANIFEST_FILE, listen=options.listen, announce=options.announce,
@@ -117,7 +128,7 @@ def plan_fleet(
         arguments["relay"] = options.relay
     if is_new and (options.start_from is None or (folder / DRAFT_MANIFEST_FILE).exists()):
         arguments["draft"] = folder / DRAFT_MANIFEST_FILE
-    devices = sum(not issued.is_revoked for issued in planned.values())
+    devices = sum(not issued.is_revoked for issued in planned.values()) + is_gateway
     if is_new and options.start_from is None:
         arguments["members"] = _count_initial_devices(folder / DRAFT_MANIFEST_FILE, devices)
     elif is_new and current is not None:
@@ -125,10 +136,39 @@ def plan_fleet(
         has_grown = _majority_of(devices) > current.initial_members
         if has_grown and not Draft.read(arguments.get("draft")).states("members"):
             arguments["members"] = _majority_of(devices)
-    return arguments, FleetNodeServices(folder, tickets, planned, report)
+    model = _find_gateway_model(home, files, arguments) if is_gateway else None
+    return arguments, FleetNodeServices(folder, tickets, request, planned, model, report)
 
 
-def _review_draft(path: Path, stored: Manifest, home: Path) -> int | None:
+def _is_observer(files: Path) -> bool:
+    """Return whether the founder has joined the experiment in the directory `files` without training."""
+    return (files / INVITATION_FILE).exists() and not Invitation.load(files / INVITATION_FILE).invite.max_weight
+
+
+def _refuse_light_devices_at_observer(files: Path, request: TicketRequest) -> None:
+    if request.light and _is_observer(files):
+        raise ConfigError(
+            "Light devices need the founder as their gateway, but it has joined this swarm without training.",
+            "Stop its node, and add --experiment NAME for a new swarm. To keep the model, also pass --start-from.",
+        )
+
+
+def _find_gateway_model(home: Path, files: Path | None, arguments: CreateKeywords) -> Path:
+    """Return a file with the tensors of the swarm's model."""
+    if files is not None:
+        stored = [files / INITIAL_MODEL_FILE, *(path for _, path in list_saved_models(files, "latest"))]
+        return next(filter(Path.exists, stored), stored[0])
+    start_from = arguments.get("start_from")
+    stated = SwarmDraft({"draft": arguments.get("draft"), "start_from": start_from})
+    if start_from is None:
+        assert stated.draft.initial_model is not None
+        return stated.draft.initial_model
+    return stated.method_file or _find_gateway_model(
+        home, find_experiment_files(home, parse_start_from(start_from)[0]), arguments
+    )
+
+
+def _review_draft(path: Path, stored: Manifest, home: Path, *, is_gateway: bool) -> int | None:
     """Return the draft's number of rounds if that applies, and warn of its other changes. A fleet also resumes without it."""
     if not path.exists():
         return None
@@ -136,7 +176,12 @@ def _review_draft(path: Path, stored: Manifest, home: Path) -> int | None:
         stated = SwarmDraft({"draft": path})
         origin = RosterFile(home, stored.founders[0]).current.origin_of(stored.contract)
         has_model = (file := stated.draft.initial_model) is None or file.exists()
-        differences = [*stated.differences_from(stored, home / INITIAL_MODEL_FILE, origin)] if has_model else []
+        first = home / INITIAL_MODEL_FILE
+        with TemporaryDirectory(prefix="swarmp2p-") as scratch:
+            if is_gateway and file is not None and has_model:  # A gateway has dropped the tensors of the method `auto`.
+                plain = match_method(file, read_schema(first), Path(scratch, first.name))
+                stated = SwarmDraft({"draft": path, "initial_model": plain})
+            differences = [*stated.differences_from(stored, first, origin)] if has_model else []
         stated.warn_of_late_facts(stored)
     except (SwarmError, OSError) as error:
         _log.warning("The fleet resumes without %s, which cannot be compared with its swarm: %s", path, error)
@@ -166,7 +211,9 @@ def add_tickets_to_running_fleet(
         addresses = trio.run(ask_contract, manifest, SwarmContract.addresses).get(key.address, ())
     if not addresses:
         raise ConfigError("The fleet's node is still starting.", "Try again once it has written the first tickets.")
+    _refuse_light_devices_at_observer(home, request)
     tickets.store(tickets.plan(request, has_validators=bool(NodeSettings.load(home).genesis)))
+    tickets.store_light(request)
     tickets.offer_seats(request.seats)
     tickets.write_files(load_manifest(manifest).name, key, addresses)
 
@@ -194,7 +241,9 @@ class FleetNodeServices:
     Args:
         folder: The directory with `swarm.toml`.
         tickets: The fleet's tickets.
-        planned: The tickets to issue once the swarm exists.
+        request: The requested tickets.
+        planned: The members' tickets to issue once the swarm exists.
+        gateway_model: If the founder is a gateway, a file with the tensors of the swarm's model.
         report: Prints a message for the user.
     """
 
@@ -204,21 +253,29 @@ class FleetNodeServices:
         self,
         folder: Path,
         tickets: FleetTickets,
+        request: TicketRequest,
         planned: dict[str, IssuedInvitationTicket],
+        gateway_model: Path | None,
         report: Callable[[str], None],
     ) -> None:
         self._folder = folder
         self._tickets = tickets
+        self._request = request
         self._planned = planned
+        self.gateway_model = gateway_model
         self._report = report
 
     def attach(self, peer: SwarmPeer, nursery: trio.Nursery) -> None:
         """Issue the tickets, and write their files. Call this as soon as the peer is open."""
         ctx = peer.context
         self._tickets.store(self._planned)
+        self._tickets.store_light(self._request)
         self._tickets.write_files(ctx.manifest.name, ctx.site.key, peer.multiaddrs)
-        if not ctx.view.merged_rounds:
-            count = ctx.manifest.initial_members
+        count = ctx.manifest.initial_members
+        if self.gateway_model is not None:
+            others = f" The first round needs {count} gateways." if count > 1 and not ctx.view.merged_rounds else ""
+            self._report(f"This node is a gateway, at which the light devices check in.{others}")
+        elif not ctx.view.merged_rounds:
             self._report(f"Training starts when {count} of the devices {'has' if count == 1 else 'have'} joined.")
         settings = NodeSettings.load(ctx.site.home.path)
         if settings.chain_port:
@@ -240,7 +297,7 @@ class FleetNodeServices:
             )
 
     def on_merged(self, round_: Round, best: CID) -> None:
-        """Do nothing, because the founder has no learner."""
+        """Do nothing, because the founder has no data."""
 
     async def on_stopped(self, peer: SwarmPeer) -> bool:
         """Export the model, and keep serving the devices. Return True once they have reopened the swarm."""

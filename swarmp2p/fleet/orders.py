@@ -21,8 +21,10 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmWaiting
 from swarmp2p.core.training_summary import TrainingSummary
 from swarmp2p.fleet.founder_home import START_NODE_HINT, ask_contract, open_contract, open_founder_records
 from swarmp2p.fleet.tickets import FleetTickets
+from swarmp2p.peer.devices.overview import DeviceInfo, describe_age, describe_devices, list_devices, summarize_devices
 from swarmp2p.peer.files.home_summary import read_training_summary
 from swarmp2p.peer.hosting import model_orders
+from swarmp2p.peer.hosting.device_tickets import find_device_ticket
 from swarmp2p.peer.hosting.membership_report import (
     MemberInfo,
     Order,
@@ -34,6 +36,7 @@ from swarmp2p.peer.hosting.membership_report import (
     list_orders,
     list_releases,
     list_seats,
+    name_members,
 )
 from swarmp2p.peer.hosting.outdated_founder import (
     cancel_recovery,
@@ -48,6 +51,8 @@ CONFIRMATION_TIMEOUT = 120.0
 """Seconds for which the command waits for the devices. The order stands afterward too."""
 PROGRESS_DELAY = 2.0
 """Seconds without a further confirmation after which the command reports the progress of a deletion."""
+MAX_LISTED_DEVICES = 20
+"""The most light devices and readers that are listed without being asked for."""
 _POLL_INTERVAL = 0.5
 
 
@@ -89,8 +94,8 @@ class FleetOrders:
     async def _read_view(self) -> View:
         return await ask_contract(self._path, SwarmContract.state)
 
-    async def show_members(self) -> None:
-        """Print the members, the orders and the releases."""
+    async def show_members(self, lists_all: bool = False) -> None:
+        """Print the members, the light devices, the orders and the releases. A long list of devices needs `lists_all`."""
         view = await self._read_view()
         tickets = self._records.tickets.all()
         roster = self._records.roster.current
@@ -100,6 +105,10 @@ class FleetOrders:
             tally = await RecordTally(self._home, self._manifest).read(view, contract.rpc)
         summary = read_training_summary(self._home, self._manifest, view, tally)
         for line in _format_members(members, summary):
+            self._report(line)
+        now = time.time()
+        devices = list_devices(self._home, roster.revoked_tickets, name_members(roster, self._manifest), now)
+        for line in _format_devices(devices, now, lists_all=lists_all):
             self._report(line)
         for order in list_orders(roster, self._manifest, summary):
             if order.action != "revoke" or order.waits_for:
@@ -217,7 +226,9 @@ class FleetOrders:
 
     async def _store(self, request: OrderRequest) -> None:
         records, contract = self._records, self._manifest.contract
-        records.require_known_names([*request.revoke, *request.replace, *(name for name, _ in request.weight_limits)])
+        light = {name: find_device_ticket(self._home, name) for name in (*request.revoke, *request.replace)}
+        members = [name for name, ticket in light.items() if ticket is None]
+        records.require_known_names([*members, *(name for name, _ in request.weight_limits)])
         if request.delete_experiment is not None:
             model_orders.delete_experiment(records, self._manifest, request.delete_experiment)
         if request.rollback is not None:
@@ -229,7 +240,10 @@ class FleetOrders:
             records.stop(contract)
         records.revoke(request.revoke)
         for name in dict.fromkeys(request.replace):
-            records.replace(name)
+            if (ticket := light[name]) is None:
+                records.replace(name)
+            else:
+                records.replace_device(ticket)
         if request.extend is not None:
             records.extend(request.extend)
         for name, limit in request.weight_limits:
@@ -303,6 +317,26 @@ def _format_members(members: Sequence[MemberInfo], summary: TrainingSummary) -> 
         seat = "yes" if member.seat else "no"
         last_round = member.last_round and summary.round_in_progress(member.last_round)
         rows.append((member.name, member.state, expires, str(last_round or "-"), seat, member.address or "-"))
+    return _align(rows)
+
+
+def _format_devices(devices: Sequence[DeviceInfo], now: float, *, lists_all: bool) -> Iterator[str]:
+    rows = [("Name", "Kind", "State", "Heard", "Gateway", "Last difference")]
+    if devices and (lists_all or len(devices) <= MAX_LISTED_DEVICES):
+        for device in devices:
+            heard = describe_age(device.heard, now) if device.heard else "-"
+            use = f"{'clipped' if device.was_clipped else 'used'} {describe_age(device.combined, now)}"
+            kind = "light" if device.trains else "reader"
+            rows.append(
+                (device.name, kind, device.state, heard, device.gateway or "-", use if device.combined else "-")
+            )
+        yield from _align(rows)
+    yield from describe_devices(summarize_devices(devices, now), now)
+    if len(rows) <= len(devices):
+        yield f"To list all {len(devices)} light devices and readers, add --all."
+
+
+def _align(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()

@@ -1,7 +1,7 @@
 """The tickets of a fleet: the founder's records of them, and the files that go to the devices."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from multiaddr import Multiaddr
@@ -17,8 +17,12 @@ from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
+from swarmp2p.fleet.light_tickets import LightTickets
+from swarmp2p.peer.devices.passes import DeviceTicket
+from swarmp2p.peer.hosting.device_tickets import find_device_ticket
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
+from swarmp2p.peer.hosting.keywords import TicketKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_planning import format_ticket, lacks_seats, plan_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
@@ -43,6 +47,13 @@ class TicketRequest:
     ticket_days: int | None = None
     seats: Sequence[str] = ()
     """The devices that run a validator."""
+    light: Sequence[str] = ()
+    """The light devices that need a ticket unless they already have one."""
+    readers: Sequence[str] = ()
+
+    @property
+    def limits(self) -> TicketKeywords:
+        return TicketKeywords(days=self.days, max_weight=self.max_weight, ticket_days=self.ticket_days)
 
 
 class FleetTickets:
@@ -53,16 +64,22 @@ class FleetTickets:
         self._files = folder / TICKET_FILES_DIR
         self._records = FounderRecords(home, key_of(home))
         self._store = self._records.tickets
+        self._light = LightTickets(self._records, self._files, report)
         self._report = report
 
+    def has_light_devices(self) -> bool:
+        return any(ticket.max_weight for ticket in self._light.read_all().values())
+
     def plan(self, request: TicketRequest, *, has_validators: bool = False) -> dict[str, IssuedInvitationTicket]:
-        """Return all of the fleet's tickets as they will be after `request`, by device name, without storing them.
+        """Check a request, and return all members' tickets as they will be after it, by name, without storing them.
 
         Raises:
             ConfigError: If a name is invalid, there would be no devices or too many, or a ticket cannot be changed.
         """
         tickets, defaults = self._store.all(), NodeSettings()
-        for name in request.renew:
+        light = self._plan_light(request)
+        renewed = [name for name in request.renew if name not in light]
+        for name in renewed:
             if name not in tickets:
                 raise ConfigError(
                     f"Cannot renew the ticket of {name}: no device has that name.",
@@ -76,7 +93,7 @@ class FleetTickets:
             )
         # The founder can choose the seats. Devices that are added with --days get none, because a seat never expires.
         gives_default_seats = has_validators and not request.seats and not (request.days and tickets)
-        for name in dict.fromkeys([*(name for name in request.names if name not in tickets), *request.renew]):
+        for name in dict.fromkeys([*(name for name in request.names if name not in tickets), *renewed]):
             default = tickets[name].seat if name in tickets else gives_default_seats and lacks_seats(tickets.values())
             seat = name in request.seats or default
             tickets[name] = plan_ticket(
@@ -90,14 +107,47 @@ class FleetTickets:
                     f"--seat {name} applies only to a new ticket, or to a member of a fleet with --validators.",
                     "List the name as a DEVICE too, or replace its unused ticket with --renew NAME.",
                 )
-        _require_limits_apply(request, [tickets[name] for name in (*request.names, *request.renew)])
+        _require_limits_apply(request, [*(tickets[name] for name in (*request.names, *renewed)), *light.values()])
         count = sum(not issued.is_revoked for issued in tickets.values())
-        if not tickets or count > MAX_FLEET_DEVICES:
+        if not (tickets or request.light or self._light.read_all()) or count > MAX_FLEET_DEVICES:
             raise ConfigError(
                 f"A fleet needs 1 to {MAX_FLEET_DEVICES} devices, but this one would have {count}.",
-                "Pass their number, as in `swarmp2p fleet --devices 8`, or their names.",
+                "Pass their number, as in `swarmp2p fleet --devices 8`, or their names. For more devices, or for ones that "
+                "are rarely online together, pass --light NUMBER.",
             )
         return tickets
+
+    def _plan_light(self, request: TicketRequest) -> dict[str, DeviceTicket]:
+        """Return the light tickets that a request names, as they will be after it."""
+        members = {
+            NodeSettings().name,
+            *self._store.all(),
+            *self._records.roster.current.names.values(),
+            *request.names,
+        }
+        planned = {
+            each.name: each for each in self._light.plan(request.light, request.readers, members, request.limits)
+        }
+        for old in self._find_renewed_light(request):
+            if old.holder is not None or old.digest in self._records.roster.current.revoked_tickets:
+                raise ConfigError(
+                    f"Cannot renew the ticket of {old.name}: it has been used or revoked.",
+                    f"To give its name to another key, run `swarmp2p fleet --replace {old.name}`.",
+                )
+            planned[old.name] = replace(
+                old, days=request.days or old.days, max_weight=request.max_weight or old.max_weight
+            )
+        return planned
+
+    def _find_renewed_light(self, request: TicketRequest) -> list[DeviceTicket]:
+        found = (find_device_ticket(self._home, name) for name in dict.fromkeys(request.renew))
+        return [ticket for ticket in found if ticket is not None and ticket.name in request.renew]
+
+    def store_light(self, request: TicketRequest) -> None:
+        """Issue the tickets of the light devices and readers in a request that `plan` has accepted."""
+        for old in self._find_renewed_light(request):
+            self._records.replace_device(old, **request.limits)
+        self._light.store([*self._plan_light(replace(request, renew=())).values()])
 
     def offer_seats(self, names: Sequence[str]) -> None:
         """Offer a seat to those of `names` that have joined without one."""
@@ -140,19 +190,25 @@ class FleetTickets:
             elif not is_foreign:
                 path.unlink(missing_ok=True)
         count = sum(not issued.is_revoked for issued in tickets.values())
-        self._report(f"{count - len(unused)} of {count} devices have joined.")
+        # Among light devices, the other members are usually gateways.
+        kind, learner = (
+            ("further members", "--gateway MODEL") if self.has_light_devices() else ("devices", "MODULE:LEARNER")
+        )
+        if tickets:
+            self._report(f"{count - len(unused)} of {count} {kind} have joined.")
         if expired:
             self._report(f"The tickets of {_list_names(expired)} have expired. Replace each one with --renew NAME.")
-        if not usable:
+        if usable:
+            is_app = (self._home / MANIFEST_FILE).exists()
+            usage = "pass its path to join()." if is_app else f"run there: swarmp2p run {learner} --ticket FILE"
+            days_left = min(tickets[name].last_day for name in usable) - current_unix_day()
+            self._report(
+                f"The tickets of {_list_names(usable)} are in {self._files}/. Use them within {days_left} days. Copy "
+                f"each file to its device over a trusted channel, and {usage}"
+            )
+        if not self._light.write_files(swarm_name, multiaddrs) and not usable:
             return
         addresses = [format_host_port(*endpoint) for endpoint in endpoints]
-        is_app = (self._home / MANIFEST_FILE).exists()
-        usage = "pass its path to join()." if is_app else "run there: swarmp2p run MODULE:LEARNER --ticket FILE"
-        days_left = min(tickets[name].last_day for name in usable) - current_unix_day()
-        self._report(
-            f"The tickets of {_list_names(usable)} are in {self._files}/. Use them within {days_left} days. Copy "
-            f"each file to its device over a trusted channel, and {usage}"
-        )
         if relays := read_relays(self._home):
             names = " or ".join(format_host_port(*relay.endpoints[0]) for relay in relays)
             self._report(f"The devices must be able to reach the relay at {names}.")
@@ -160,7 +216,7 @@ class FleetTickets:
         self._report(f"The devices must be able to reach {' or '.join(addresses)}.")
 
 
-def _require_limits_apply(request: TicketRequest, named: Sequence[IssuedInvitationTicket]) -> None:
+def _require_limits_apply(request: TicketRequest, named: Sequence[IssuedInvitationTicket | DeviceTicket]) -> None:
     """Raise `ConfigError` if the request sets a limit that none of the tickets which it names will have.
 
     Repeating the command that issued the tickets is allowed, so that it can serve as the founder's start command.

@@ -29,7 +29,7 @@ from swarmp2p.device.home import DeviceHome
 from swarmp2p.device.protocol import DeviceRefusal, Message
 from swarmp2p.device.tls import create_client_context
 from swarmp2p.peer.devices import downloads
-from swarmp2p.peer.devices.passes import DevicePass, DeviceTickets, sign_pass
+from swarmp2p.peer.devices.passes import DevicePass, DeviceTicket, DeviceTickets, sign_pass
 from tests.device.support import TRUTH, ObservedGateway, Regression, Shift, found_gateway, initial_model
 
 pytestmark = pytest.mark.integration
@@ -292,7 +292,7 @@ def test_a_ticket_limits_its_first_use_and_may_limit_its_pass(tmp_path):
     day = 86_400
     with closing(DeviceTickets(tmp_path)) as tickets:
         late, limited, open_ended = (
-            tickets.add(name, 10, days, 5) for name, days in {"a": 1, "b": 2, "c": None}.items()
+            tickets.put(DeviceTicket.generate(name, 10, days, 5)) for name, days in {"a": 1, "b": 2, "c": None}.items()
         )
         with pytest.raises(DeviceRefusal, match="expired unused"):
             tickets.trade(late.secret, b"a", 6 * day)

@@ -120,9 +120,8 @@ class DeviceTickets(SqliteStoreBase):
         with self._mutex:
             return [DeviceTicket(*row) for row in self._db.execute(f"{_SELECT} ORDER BY rowid")]
 
-    def add(self, name: str, max_weight: int, days: float | None, last_day: int) -> DeviceTicket:
-        """Store a new ticket, in place of any that has this name."""
-        ticket = DeviceTicket.generate(name, max_weight, days, last_day)
+    def put(self, ticket: DeviceTicket) -> DeviceTicket:
+        """Store an unused ticket, in place of any that has its name."""
         self._insert("REPLACE", [ticket])
         return ticket
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
+from typing import Unpack
 
 from multiaddr import Multiaddr
 
@@ -14,6 +15,7 @@ from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.peer.devices.passes import DEVICE_TICKETS_FILE, DeviceTicket, DeviceTickets
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
+from swarmp2p.peer.hosting.keywords import TicketKeywords
 from swarmp2p.peer.hosting.ticket_planning import require_valid_limits
 from swarmp2p.peer.hosting.ticket_store import require_valid_member_name
 
@@ -30,13 +32,21 @@ def find_device_ticket(home: Path, name: str) -> DeviceTicket | None:
         return tickets.find(name)
 
 
+def plan_device_ticket(name: str, *, trains: bool, **limits: Unpack[TicketKeywords]) -> DeviceTicket:
+    """Return the record for a new ticket, or raise `ConfigError` for an invalid name or limit. Nothing is stored."""
+    require_valid_member_name(name)
+    require_valid_limits(**limits)
+    max_weight = int(limits.get("max_weight") or DEFAULT_MAX_ROWS) if trains else 0
+    days = limits.get("days")
+    last_day = current_unix_day() + int(limits.get("ticket_days") or DEFAULT_TICKET_DAYS)
+    return DeviceTicket.generate(name, max_weight, days and float(days), last_day)
+
+
 def issue_device_ticket(
     home: Path, roster: Roster, name: str, *, trains: bool, max_weight: int | None, days: float | None
 ) -> DeviceTicket:
     """Return the ticket with this name. A new one replaces one that has been revoked, or has expired unused."""
-    require_valid_member_name(name)
-    require_valid_limits(max_weight=max_weight, days=days)
-    limit = int(max_weight or DEFAULT_MAX_ROWS) if trains else 0
+    new = plan_device_ticket(name, trains=trains, max_weight=max_weight, days=days)
     with closing(DeviceTickets(home)) as tickets:
         old = tickets.find(name)
         if (
@@ -44,7 +54,7 @@ def issue_device_ticket(
             or old.digest in roster.revoked_tickets
             or (not old.holder and old.last_day < current_unix_day())
         ):
-            return tickets.add(name, limit, days and float(days), current_unix_day() + DEFAULT_TICKET_DAYS)
+            return tickets.put(new)
     if (
         (old.name, old.max_weight > 0) != (name, trains)
         or max_weight not in (None, old.max_weight)

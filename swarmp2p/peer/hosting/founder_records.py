@@ -7,6 +7,7 @@ and limits stay in files of their own, at the host.
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from numbers import Integral, Real
 from pathlib import Path
@@ -41,9 +42,9 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.handover import has_own_best
 from swarmp2p.core.round_rules import round_of_best_model
 from swarmp2p.core.types import Address, Phase, StopReason
-from swarmp2p.peer.devices.passes import DeviceTicket
+from swarmp2p.peer.devices.passes import DeviceTicket, DeviceTickets
 from swarmp2p.peer.files.roster_file import RosterFile
-from swarmp2p.peer.hosting.device_tickets import find_device_ticket, issue_device_ticket
+from swarmp2p.peer.hosting.device_tickets import find_device_ticket, issue_device_ticket, plan_device_ticket
 from swarmp2p.peer.hosting.keywords import TicketKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_messages import (
@@ -133,6 +134,15 @@ class FounderRecords:
             raise ConfigError(f"A member has the name {name!r}.", "Use a different name.")
         return issue_device_ticket(self.home, roster, name, trains=trains, max_weight=max_weight, days=days)
 
+    def replace_device(self, old: DeviceTicket, **limits: Unpack[TicketKeywords]) -> DeviceTicket:
+        """Revoke a light ticket, and return a new one with its name and the omitted limits."""
+        limits["max_weight"] = limits.get("max_weight") or old.max_weight or None
+        limits["days"] = limits.get("days") or old.days
+        new = plan_device_ticket(old.name, trains=old.max_weight > 0, **limits)
+        self.revoke([old.name])
+        with closing(DeviceTickets(self.home)) as tickets:
+            return tickets.put(new)
+
     def admit(self, issued: IssuedInvitationTicket) -> None:
         """Record that a ticket's holder has accepted the terms, so that its membership starts now."""
         self.sign(build_admission(issued, int(self._now())))
@@ -171,6 +181,11 @@ class FounderRecords:
         """Raise `ConfigError` unless each name is that of a ticket or a member."""
         known = {*self.tickets.all(), *self.roster.current.names.values()}
         for name in names:
+            if name not in known and find_device_ticket(self.home, name) is not None:
+                raise ConfigError(
+                    f"{name} is a light device or a reader, and this applies only to members.",
+                    "For a new ticket or other limits, revoke it, and then call device_ticket() or reader_ticket().",
+                )
             if name not in known:
                 raise ConfigError(
                     f"No ticket or member has the name {name!r:.60}.",
