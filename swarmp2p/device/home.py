@@ -57,7 +57,7 @@ def read_device_ticket(text: str) -> TicketFields:
     if ticket.kind is not TicketKind.LIGHT_DEVICE:
         raise ConfigError(
             "This ticket is for a member that runs a peer, and not for a light device or a reader.",
-            "Pass it to join(), or ask the founder for a ticket from device_ticket() or reader_ticket().",
+            "Pass it to join() or `swarmp2p run` in the full installation, or ask the founder for a light ticket.",
         )
     return ticket
 
@@ -65,7 +65,9 @@ def read_device_ticket(text: str) -> TicketFields:
 def _open_state(home: Path) -> sqlite3.Connection:
     path = home / DEVICE_DATABASE_FILE
     try:
-        home.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not home.exists():
+            home.mkdir(mode=0o700, parents=True, exist_ok=True)
+            (home / ".gitignore").write_text("*\n", encoding="utf-8")
         path.touch(mode=0o600)
     except OSError as error:
         raise ConfigError(

@@ -106,11 +106,11 @@ class LightTickets:
             for ticket in usable:
                 text = f"{replace(fields, secret=ticket.secret, last_day=ticket.last_day)}\n"
                 self._write_file(self._files / f"{ticket.name}.ticket", text.encode())
-        for trains, kind, command in ((True, "light devices", "run MODULE:LEARNER"), (False, "readers", "export")):
+        for trains, kind, command in ((True, "light device", "run MODULE:LEARNER"), (False, "reader", "export")):
             if names := [ticket.name for ticket in usable if (ticket.max_weight > 0) == trains]:
                 self._report(
-                    f"The tickets of the {kind} {list_first_names(names)} are in {self._files}/. Copy each file to its "
-                    f"machine over a trusted channel, and run there: swarmp2p {command} --ticket FILE"
+                    f"The tickets of {list_first_names(names)} are in {self._files}/. Copy each file to its "
+                    f"{kind} over a trusted channel, and run there: swarmp2p {command} --ticket FILE"
                 )
         return True
 
