@@ -10,6 +10,7 @@ from swarmp2p.apps.gateway.memory import GatewayMemory
 from swarmp2p.common.identity import Key
 from swarmp2p.device.differences import decode_difference
 from swarmp2p.device.home import DeviceHome
+from swarmp2p.peer.devices.activity import Contact, read_contacts
 from swarmp2p.peer.devices.passes import DeviceTickets, read_signed_pass
 
 ARCHIVE = Path(__file__).parents[2] / "interop/released/light_devices/1"
@@ -24,3 +25,8 @@ def test_a_device_its_founder_and_its_gateway_continue(tmp_path):
         assert decode_difference(home.load("upload").payload, 4) == pytest.approx(5)
     with closing(GatewayMemory(folder / "gateway.sqlite", 4, 1000)) as memory:
         assert memory.take_step("next").change == pytest.approx(2 + 3)
+
+
+def test_the_record_of_check_ins_opens(tmp_path):
+    shutil.copy(ARCHIVE / "device-activity.sqlite", tmp_path)
+    assert read_contacts(tmp_path) == [Contact("ab" * 32, "kiosk", True, bytes(20), 10, 12, True)]

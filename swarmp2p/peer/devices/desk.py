@@ -6,6 +6,7 @@ founder and members with such routes serve merged models, because the others hav
 
 import logging
 import math
+from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
 
@@ -13,7 +14,7 @@ import trio
 
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN
-from swarmp2p.core.errors import ConfigError, ContentUnavailable
+from swarmp2p.core.errors import ConfigError, ContentUnavailable, SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
 from swarmp2p.device.protocol import (
@@ -83,6 +84,9 @@ class DeviceDesk:
                 f"The device speaks version {version} of the exchange, and the swarm version {VERSION}.",
                 "Use the same release of swarmp2p on both sides.",
             )
+        if self._ctx.site.roster.needs_refresh:  # A revocation by command must hold as soon as that has returned.
+            with suppress(SwarmError, OSError):  # The peer's own refresh reports the error.
+                await trio.to_thread.run_sync(self._ctx.site.roster.refresh)
         if route == PASS_ROUTE:
             return Message({"pass": await self._trade_ticket(caller, request), **self._list_routes()})
         founder = self._ctx.site.roster.founder
