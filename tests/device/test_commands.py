@@ -38,7 +38,7 @@ def healthy():
 
 
 @pytest.fixture
-def founder(tmp_path):
+def founder(tmp_path, chain_url):
     """The directory of a running fleet with four light devices and a reader."""
     folder = tmp_path / "founder"
     folder.mkdir()
@@ -46,7 +46,7 @@ def founder(tmp_path):
     save_file(initial_model(), folder / "genesis.safetensors")
     words = ["fleet", "--light", "4", "--reader", "shop", "--home", "home", "--listen", "127.0.0.1:0"]
     with subprocess.Popen(
-        [sys.executable, "-m", "swarmp2p", *words], cwd=folder, stdout=subprocess.PIPE, text=True
+        [sys.executable, "-m", "swarmp2p", *words, "--rpc", chain_url], cwd=folder, stdout=subprocess.PIPE, text=True
     ) as node:
         try:
             assert any(line.startswith("started") for line in node.stdout)
