@@ -13,6 +13,8 @@ from swarmp2p.ml.merge.quantization import CURVED_STEPS, ELEMENTS_PER_SCALE_FACT
 
 Arrays: TypeAlias = Mapping[str, np.ndarray]
 
+_MAX_SCALE = np.finfo(np.float32).max / np.float32(CURVED_STEPS.largest**4)
+
 
 def as_arrays(weights: Mapping[str, Any]) -> dict[str, np.ndarray]:
     """Copy NumPy arrays or PyTorch tensors."""
@@ -53,7 +55,7 @@ def encode_difference(trained: np.ndarray, start: np.ndarray) -> bytes:
 def decode_difference(data: bytes, elements: int) -> np.ndarray:
     """Return an untrusted difference of the right length in float32, or raise `ValueError` if it is not finite."""
     scales = np.frombuffer(data, "<f4", _count_scales(elements))
-    if not np.isfinite(scales).all():
+    if not (np.abs(scales) <= _MAX_SCALE).all():
         raise ValueError("the difference is not finite")
     steps = np.frombuffer(data, np.uint8, offset=scales.nbytes)
     difference = np.empty(elements, np.float32)

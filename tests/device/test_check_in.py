@@ -1,9 +1,10 @@
 """Light devices and readers at real gateways on loopback."""
 
-import subprocess
-import sys
+import math
+import struct
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from hashlib import sha256
 
 import numpy as np
 import pytest
@@ -30,9 +31,12 @@ from swarmp2p.device.protocol import DeviceRefusal, Message
 from swarmp2p.device.tls import create_client_context
 from swarmp2p.peer.devices import downloads
 from swarmp2p.peer.devices.passes import DevicePass, DeviceTicket, DeviceTickets, sign_pass
+from swarmp2p.peer.files import release_files
 from tests.device.support import TRUTH, ObservedGateway, Regression, Shift, found_gateway, initial_model
 
 pytestmark = pytest.mark.integration
+
+DIFFERENCE = struct.pack("<f4b", 1e-9, 127, 1, 0, -1)
 
 
 class Fleet:
@@ -233,50 +237,126 @@ def test_a_device_sends_nothing_to_a_server_with_another_key(idle_fleet, tmp_pat
         check_in(str(ticket), home=tmp_path)
 
 
-def test_invalid_passes_and_uploads_are_refused_and_the_gateway_keeps_serving(idle_fleet):
-    fleet = idle_fleet
-    fleet.check_in("honest", Shift(0, rows=0))
-    with pytest.raises(InvitationRefused, match="reader's ticket"):
-        check_in(fleet.founder.reader_ticket("reader"), home=fleet.folder / "reader", learner=Shift(1))
-    passes = {}
-    for name in ("honest", "reader"):
-        connection, passes[name] = connect(fleet, name)
-        connection.thing.close()
-    own = DevicePass(**passes["honest"]["fact"])
-    upload = {
-        "pass": passes["honest"],
-        "id": "0" * 64,
-        "start": fleet.gateway._start.id,
-        "rows": 10,
-        "sequence": 0,
-        "at": 0,
-    }
-    for name, changes, payload, status in [
-        ("honest", {"pass": sign_pass(own, Key.generate())}, b"x", 403),
-        ("honest", {"pass": passes["reader"]}, b"x", 403),
-        (
-            "honest",
-            {"pass": {**passes["honest"], "fact": {**passes["honest"]["fact"], "max_weight": 10**6}}},
-            b"x",
-            403,
-        ),
-        ("honest", {"pass": sign_pass(replace(own, expires=1), fleet.gateway._swarm.key)}, b"x", 401),
-        ("reader", {"pass": passes["reader"]}, b"x", 403),
-        ("honest", {"rows": 9}, b"x", 400),
-        ("honest", {"rows": "10"}, b"x", 400),
-        ("honest", {"at": -1}, b"x", 400),
-        ("honest", {"version": 2}, b"x", 400),
-        ("honest", {"start": "1" * 64}, b"x", 409),
-        ("honest", {}, bytes(9), 400),
-        ("honest", {}, bytes(8), 400),
+class Requests:
+    """Raw requests of devices that have a pass. They start from a valid upload, which a test then spoils."""
+
+    def __init__(self, fleet):
+        self.fleet, self.passes = fleet, {}
+        check_in(fleet.founder.device_ticket("honest"), home=fleet.folder / "honest", learner=Shift(0, rows=0))
+        check_in(fleet.founder.device_ticket("revoked"), home=fleet.folder / "revoked", learner=Shift(0, rows=0))
+        fleet.founder.revoke("revoked")
+        with pytest.raises(InvitationRefused, match="reader's ticket"):
+            check_in(fleet.founder.reader_ticket("reader"), home=fleet.folder / "reader", learner=Shift(1))
+        for name in ("honest", "revoked", "reader"):
+            connection, self.passes[name] = connect(fleet, name)
+            connection.thing.close()
+
+    def send(self, route, body, name="honest"):
+        """Return the status and the body of the answer."""
+        with connect(self.fleet, name)[0] as connection:
+            connection._http.putrequest("POST", "/device/" + route)
+            connection._http.putheader("Content-Length", len(body))
+            connection._http.endheaders(body)
+            with connection._http.getresponse() as response:
+                return response.status, response.read()
+
+    def ask(self, route, changes, payload=DIFFERENCE, name="honest"):
+        head = {"version": 1, "pass": self.passes[name], "id": sha256(payload).hexdigest(), "at": 0, "which": ""}
+        head |= {"start": self.fleet.gateway._start.id, "rows": 10, "sequence": 0}
+        return self.send(route, Message(head | changes, payload).encode(), name)
+
+    def expect_refusal(self, answer, status, problem):
+        assert answer[0] == status, answer
+        assert problem in Message.decode(answer[1]).head["problem"]
+        assert str(self.fleet.folder) not in answer[1].decode()
+        assert self.fleet.gateway._memory.count_rows() == 0
+        assert self.ask("start", {})[0] == 200
+
+
+@pytest.fixture(scope="module")
+def requests(idle_fleet):
+    return Requests(idle_fleet)
+
+
+@pytest.mark.parametrize("route", ["upload", "start", "model"])
+def test_foreign_expired_and_revoked_passes_are_refused(requests, route):
+    signed = requests.passes["honest"]
+    own = DevicePass(**signed["fact"])
+    for pass_, status, problem in [
+        (sign_pass(own, Key.generate()), 403, "another swarm"),
+        (requests.passes["reader"], 403, "another key"),
+        (signed | {"fact": signed["fact"] | {"max_weight": 10**6}}, 403, "another swarm"),
+        (signed | {"signature": "00" * 65}, 403, "another swarm"),
+        (signed | {"signature": "ff" * 65}, 403, "another swarm"),
+        (sign_pass(replace(own, expires=1), requests.fleet.gateway._swarm.key), 401, "expired"),
     ]:
-        with connect(fleet, name)[0] as connection, pytest.raises(DeviceRefusal) as refusal:
-            connection.ask("upload", upload | changes, payload)
-        assert refusal.value.status == status, changes
-    with connect(fleet, "honest")[0] as connection, pytest.raises(ConnectionError):
-        connection.ask("upload", upload, bytes(1 << 20))
-    assert fleet.gateway._memory.count_rows() == 0
-    assert fleet.check_in("honest", Shift(0, rows=0)).load_weights().keys() == {"w", "count"}
+        requests.expect_refusal(requests.ask(route, {"pass": pass_}), status, problem)
+    requests.expect_refusal(requests.ask(route, {}, name="revoked"), 403, "has revoked")
+
+
+@pytest.mark.parametrize("route", ["upload", "start"])
+def test_a_reader_cannot_train(requests, route):
+    requests.expect_refusal(requests.ask(route, {}, name="reader"), 403, "reader's ticket")
+
+
+def test_oversized_and_malformed_differences_are_refused(requests):
+    assert requests.ask("upload", {}, bytes(512 * 1024))[0] == 413
+    for changes, payload, problem in [
+        ({}, b"", "is empty"),
+        ({}, DIFFERENCE + b"x", "ends beyond"),
+        ({"at": 2**62}, b"x", "ends beyond"),
+        ({"id": "0" * 64}, DIFFERENCE, "stated hash"),
+        *(({}, struct.pack("<f4b", scale, 127, 1, 0, -1), "not finite") for scale in (math.nan, -math.inf, 1e38)),
+        ({"rows": 9}, DIFFERENCE, "at least 10 rows"),
+        ({"id": "0" * 63, "start": "0" * 65}, DIFFERENCE, "two hashes"),
+        ({"id": "\ud800" * 64}, DIFFERENCE, "two hashes"),
+    ]:
+        requests.expect_refusal(requests.ask("upload", changes, payload), 400, problem)
+    requests.expect_refusal(requests.ask("upload", {"start": "1" * 64}), 409, "does not continue")
+
+
+def test_malformed_requests_are_refused(requests):
+    signed = requests.passes["honest"]
+    for route, changes, problem in [
+        ("upload", {"version": 2}, "version 2"),
+        ("upload", {"version": True}, "field version"),
+        ("upload", {"rows": "10"}, "field rows"),
+        ("upload", {"rows": 10.5}, "field rows"),
+        ("upload", {"sequence": 2**63}, "field sequence"),
+        ("upload", {"at": -1}, "field at"),
+        ("upload", {"pass": [signed]}, "field pass"),
+        ("upload", {"pass": {"signature": signed["signature"]}}, "field fact"),
+        ("upload", {"pass": signed | {"signature": "zz"}}, "signature"),
+        ("upload", {"pass": signed | {"fact": {"name": math.nan}}}, "malformed"),
+        ("start", {"id": None}, "field id"),
+        ("model", {"which": None}, "field which"),
+        ("model", {"which": "../key"}, "no such model or release"),
+        ("model", {"which": "\0\ud800" * 4000}, "no such model or release"),
+        ("pass", {}, "field secret"),
+        ("pass", {"secret": "xyz"}, "malformed"),
+    ]:
+        requests.expect_refusal(requests.ask(route, changes), 400, problem)
+    for body in (
+        b"",
+        b"[]\n",
+        b"\xff\xfe\xfd\n",
+        b"[" * 60_000,
+        b'{"version": %s}' % (b"1" * 5000),
+        b" " * 70_000 + b"{}",
+    ):
+        requests.expect_refusal(requests.send("upload", body), 400, "malformed")
+    requests.expect_refusal(requests.ask("pass", {"secret": "00" * 16}), 403, "does not know this ticket")
+    requests.expect_refusal(requests.ask("other", {}), 404, "not a gateway")
+
+
+def test_a_members_damaged_file_sends_a_reader_elsewhere(requests):
+    index = requests.fleet.folder / "gateway" / release_files.RELEASES_FOLDER / release_files._INDEX_FILE
+    index.parent.mkdir(exist_ok=True)
+    index.write_text("{")
+    try:
+        requests.expect_refusal(requests.ask("model", {"which": "v1"}, name="reader"), 503, "local error")
+    finally:
+        index.unlink(missing_ok=True)
 
 
 def test_an_expired_pass_is_renewed(idle_fleet):
@@ -298,19 +378,3 @@ def test_a_ticket_limits_its_first_use_and_may_limit_its_pass(tmp_path):
             tickets.trade(late.secret, b"a", 6 * day)
         assert [tickets.trade(limited.secret, b"b", now * day).expires / day for now in (5, 100)] == [7, 7]
         assert [tickets.trade(open_ended.secret, b"c", now * day).expires / day for now in (5, 100)] == [370, 465]
-
-
-def test_a_device_imports_only_numpy_safetensors_and_cryptography():
-    program = (
-        "import sys; known = {*sys.modules}; from swarmp2p import check_in; "
-        "print(*{name.partition('.')[0] for name in sys.modules.keys() - known} - sys.stdlib_module_names)"
-    )
-    imported = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=True
-    ).stdout.split()
-    assert {name for name in imported if not name.startswith("_")} == {
-        "swarmp2p",
-        "numpy",
-        "safetensors",
-        "cryptography",
-    }

@@ -209,7 +209,7 @@ class Gateway:
         if self._start is None:
             raise DeviceRefusal(HTTPStatus.SERVICE_UNAVAILABLE, "It has not loaded a model yet.")
         id_, start, rows = request.get("id", str), request.get("start", str), request.get("rows", int)
-        if rows < MIN_ROWS or not re.fullmatch("[0-9a-f]{128}", id_ + start):
+        if rows < MIN_ROWS or not all(re.fullmatch("[0-9a-f]{64}", each) for each in (id_, start)):
             raise ValueError(f"a difference needs two hashes, and at least {MIN_ROWS} rows")
         upload = Upload(pass_.ticket, id_, start, min(rows, pass_.max_weight), request.get("sequence", int))
         receive = partial(self._memory.receive, upload, request.get("at", int), request.payload, self._name_round())

@@ -12,6 +12,7 @@ from http import HTTPStatus
 
 import trio
 
+from swarmp2p.common.damaged_files import DamagedFile
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN
 from swarmp2p.core.errors import ConfigError, ContentUnavailable, SwarmError
@@ -158,6 +159,8 @@ class DeviceDesk:
             self._models = MergedModelDownloads(ctx.site.home.path, ctx.content.scratch)
         try:
             return await self._models.read_piece(request)
+        except DamagedFile:  # Another member may have the model, and the path is not for a reader to see.
+            raise
         except ConfigError as error:
             raise DeviceRefusal(HTTPStatus.BAD_REQUEST, error.args[0], error.hint) from None
         except (ContentUnavailable, FileNotFoundError):  # A newer model may just have replaced the file.
