@@ -21,15 +21,23 @@ import sys
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-if sys.version_info < (3, 13):  # noqa: UP036  # A source checkout can be run with any Python version.
+from swarmp2p.core.version import VERSION as _VERSION
+
+_IS_SMALL_INSTALLATION = __path__[0].endswith("swarmp2p_device")
+"""Whether this is the distribution swarmp2p-device, which has only the modules of a light device."""
+_FULL_PACKAGE_ERROR = (
+    "{} needs the full package swarmp2p, but only swarmp2p-device is installed, which has check_in() and the errors. "
+    "See docs/install.md."
+)
+
+# A source checkout can be run with any Python version.
+if sys.version_info < (3, 13) and not _IS_SMALL_INSTALLATION:
     raise ImportError(
         "swarmp2p requires Python 3.13 or later, but is running on Python "
         + sys.version.split()[0]
         + ", "
         + sys.executable
     )
-
-from swarmp2p.core.version import VERSION as _VERSION
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.extra_state import load_extra_state
@@ -187,22 +195,30 @@ _REQUIRED_EXTRA_BY_EXPORTED_NAME = {
 """The framework that each of these exports needs, and the name of both its package and the extra that installs it."""
 
 
+def _needs_full_package(name: str) -> bool:
+    module = _MODULE_BY_EXPORTED_NAME.get(name)
+    return _IS_SMALL_INSTALLATION and module is not None and not module.startswith("swarmp2p.device.")
+
+
 def __dir__() -> list[str]:
-    # `help` and `inspect` read every listed name, so those of missing frameworks are left out.
+    # `help` and `inspect` read every listed name, so those that cannot be imported are left out.
     missing = {name for name, (_, package) in _REQUIRED_EXTRA_BY_EXPORTED_NAME.items() if not find_spec(package)}
+    missing.update(filter(_needs_full_package, __all__))
     return [*({*__all__} - missing), *(name for name in globals() if name.startswith("__"))]
 
 
 def _import_export(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module 'swarmp2p' has no attribute {name!r}")
+    if _needs_full_package(name):
+        raise ImportError(_FULL_PACKAGE_ERROR.format(f"swarmp2p.{name}"))
     try:
         return getattr(importlib.import_module(_MODULE_BY_EXPORTED_NAME.get(name, "swarmp2p.core.errors")), name)
     except ModuleNotFoundError as error:
         from swarmp2p.common.extras import install_command
         from swarmp2p.common.platform_support import WINDOWS_ERROR
 
-        if sys.platform == "win32":
+        if sys.platform == "win32" and not _IS_SMALL_INSTALLATION:
             raise ImportError(WINDOWS_ERROR) from error
         if error.name not in ("torch", "lightning", "transformers"):
             raise

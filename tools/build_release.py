@@ -32,10 +32,10 @@ def sha256(path: Path) -> str:
     return hashlib.sha256(path.read_bytes()).hexdigest()
 
 
-def resolve_python_packages(source: Path) -> list[Package]:
-    """Return the tested versions of what pip installs for `swarmp2p[demo]`."""
-    options = "--quiet", "--no-config", "--extra=demo", "--constraints=constraints.txt"
-    pins = run(*UV, "pip", "compile", "pyproject.toml", *options, directory=source)
+def resolve_python_packages(source: Path, *project: str) -> list[Package]:
+    """Return the tested versions of what pip installs for a `pyproject.toml`, which options such as extras may follow."""
+    options = "--quiet", "--no-config", "--constraints=constraints.txt"
+    pins = run(*UV, "pip", "compile", *project, *options, directory=source)
     return [("pypi", name, version) for name, version in re.findall(r"(?m)^([\w.-]+)==(\S+)", pins)]
 
 
@@ -116,6 +116,12 @@ def build_dependencies(source: Path, pythons: list[str], output: Path) -> dict[P
     return contents
 
 
+def build_device_wheel(source: Path, output: Path) -> dict[Path, list[Package]]:
+    run(*UV, "build", "--quiet", "--no-create-gitignore", "--wheel", "--out-dir", output, directory=source / "device")
+    (wheel,) = output.glob("swarmp2p_device-*.whl")
+    return {wheel: resolve_python_packages(source, "device/pyproject.toml")}
+
+
 def build(commit: str, source: Path, output: Path, pythons: list[str], *, all_validators: bool) -> str:
     """Build all files from the exported `source` into `output`, and return the version."""
     portable_wheels.configure_compiler()
@@ -126,8 +132,9 @@ def build(commit: str, source: Path, output: Path, pythons: list[str], *, all_va
     if suffixes.count(".so") != suffixes.count(".c"):  # They are optional, so setuptools ignores a failure.
         sys.exit("error: The C extensions were not built. Install a C compiler and Python's headers.")
     wheel = portable_wheels.make_portable(wheel)
-    packages = resolve_python_packages(source) + read_contract_libraries(source)
+    packages = resolve_python_packages(source, "pyproject.toml", "--extra=demo") + read_contract_libraries(source)
     contents = dict.fromkeys(sorted(output.iterdir()), packages)
+    contents |= build_device_wheel(source, output)
     contents |= build_dependencies(source, pythons, output)
     platforms = ["--all"] if all_validators else []
     for line in run(sys.executable, source / "validator/build_wheel.py", output, *platforms).splitlines():

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any, cast
 
 from swarmp2p.adapters.keywords import NewSwarm
-from swarmp2p.adapters.script_host import find_script_host, load_swarm_manifest_for_script
-from swarmp2p.adapters.swarm_access import has_ticket_or_create
+from swarmp2p.adapters.script_host import find_script_host
+from swarmp2p.adapters.swarm_access import has_ticket_or_create, load_swarm_manifest_for_script
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.rule import parse_rule_id

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias
 from swarmp2p.adapters.site_minimum import SiteMinimum, require_one_answer
 from swarmp2p.common.child_environment import PEER_CONNECTION_ENV_VAR
 from swarmp2p.common.file_names import TRAINING_SCRIPT_DIR
-from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import ConfigError, LearnerFailed
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
-from swarmp2p.peer.events import Result, Round
-from swarmp2p.peer.learner import Learner
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # A light device imports this module, and does not have these.
     from multiformats import CID
+
+    from swarmp2p.control.terms.manifest import Manifest
+    from swarmp2p.peer.events import Result, Round
+    from swarmp2p.peer.learner import Learner
 
 _HOST_MODULE = "swarmp2p.sandbox.script_api"
 """The module that provides the host. A script that is run by hand imports only a callback, so nothing else can load it."""
@@ -55,7 +55,7 @@ class ScriptPeer(Protocol):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None, /
     ) -> None: ...
-    def run(self, on_round: Callable[[Round], object] | None = None, /) -> Result: ...
+    def run(self, on_round: "Callable[[Round], object] | None" = None, /) -> "Result": ...
     def status(self) -> RoundCounts: ...
     def export(self, path: str | Path, which: str | None = None, /) -> Path: ...
     @property
@@ -81,7 +81,7 @@ class ScriptHost(Protocol):
     has_swarm_stopped: bool
 
     @property
-    def terms(self) -> Manifest: ...
+    def terms(self) -> "Manifest": ...
     @property
     def params(self) -> Mapping[str, Any]: ...
     @property
@@ -89,7 +89,7 @@ class ScriptHost(Protocol):
     @property
     def state_keeper(self) -> Checkpoints: ...
     def make_peer(
-        self, learner: Learner, weight: int | Callable[[], int], predict: PredictFunction | None
+        self, learner: "Learner", weight: int | Callable[[], int], predict: PredictFunction | None
     ) -> ScriptPeer: ...
     def read_site_minimum(self) -> SiteMinimum: ...
     def lasting_output_path(self, path: Path) -> Path: ...
@@ -123,15 +123,6 @@ def missing_manifest_error() -> ConfigError:
         'Pass the manifest, as in SwarmCallback("swarm.toml", …), or save the script as program/train.py in '
         "a project created with `swarmp2p new`. A callback can also take `ticket` or `create`.",
     )
-
-
-def load_swarm_manifest_for_script(manifest: str | Path | None) -> Manifest:
-    """Load the file `manifest`. With `None`, return the terms of the swarm for which this training script runs.
-
-    Raises:
-        ConfigError: If the manifest is invalid, or is `None` outside a project's training script.
-    """
-    return require_script_host().terms if manifest is None else load_manifest(Path(manifest).expanduser())
 
 
 def find_site_minimum(send_small_groups: bool, stay_out: bool = False) -> SiteMinimum:

@@ -6,13 +6,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarmp2p.adapters.keywords import NewSwarm
-from swarmp2p.adapters.script_host import find_script_host, load_swarm_manifest_for_script
+from swarmp2p.adapters.script_host import find_script_host, require_script_host
 from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, current_experiment, require_valid_experiment_name
 from swarmp2p.common.file_names import MANIFEST_FILE
 from swarmp2p.common.files import anchor_path, expand_user, write_atomically
 from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.hosting.keywords import DraftWithDefaults
 from swarmp2p.peer.options import DEFAULT_PEER_DATA_DIR, require_known_keywords
@@ -25,6 +26,15 @@ if TYPE_CHECKING:
 def has_ticket_or_create(options: Mapping[str, Any]) -> bool:
     """Return whether a callback's keyword arguments make it join or create its swarm."""
     return options.get("ticket") is not None or options.get("create") is not None
+
+
+def load_swarm_manifest_for_script(manifest: str | Path | None) -> Manifest:
+    """Load the file `manifest`. With `None`, return the terms of the swarm for which this training script runs.
+
+    Raises:
+        ConfigError: If the manifest is invalid, or is `None` outside a project's training script.
+    """
+    return require_script_host().terms if manifest is None else load_manifest(Path(manifest).expanduser())
 
 
 class SwarmAccess:

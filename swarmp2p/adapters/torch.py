@@ -10,8 +10,7 @@ from torch.utils.data import DataLoader
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callback_arguments
 from swarmp2p.adapters.keywords import CallbackKeywords, select_declared_classes
-from swarmp2p.adapters.script_host import load_swarm_manifest_for_script
-from swarmp2p.adapters.swarm_access import has_ticket_or_create
+from swarmp2p.adapters.swarm_access import has_ticket_or_create, load_swarm_manifest_for_script
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector, require_callback_argument
 from swarmp2p.adapters.torch_distributed import wait_for_all_ranks, world_size
 from swarmp2p.adapters.torch_rank_loop import MultiRankTrainingLoop

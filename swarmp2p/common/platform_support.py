@@ -6,7 +6,7 @@ from pathlib import Path
 
 WINDOWS_ERROR = (
     "swarmp2p does not run on native Windows. Install WSL 2 with `wsl --install`, and then install swarmp2p inside it. "
-    "See docs/install.md."
+    "A light device can install swarmp2p-device instead. See docs/install.md."
 )
 C_EXTENSIONS = ("dataplane/content/_leaves", "dataplane/content/_receiving", "ml/merge/_steps")
 """The optional C extensions, by their paths in the package."""

@@ -1,6 +1,5 @@
 """Simplification of errors for users: unwrapping of exception groups, and removal of library frames from tracebacks."""
 
-import logging
 from collections.abc import Collection, Iterator
 from contextlib import ContextDecorator, contextmanager
 from types import TracebackType
@@ -9,7 +8,6 @@ from swarmp2p.core.errors import SwarmError
 
 _PACKAGES_HIDDEN_FROM_TRACEBACKS = {"swarmp2p", "trio", "outcome", "contextlib", "concurrent", "importlib"}
 """The packages whose traceback frames are of no use to the library's users."""
-_log = logging.getLogger(__name__)
 
 
 def _leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
@@ -82,7 +80,9 @@ class simplify_user_facing_errors(ContextDecorator):  # noqa: N801
             return
         chosen = _unwrap_exception_group(error) if isinstance(error, BaseExceptionGroup) else error
         if isinstance(chosen, SwarmError):
-            _log.debug("%s", chosen, exc_info=chosen)
+            import logging  # A light device imports this module, never gets here, and has little memory.
+
+            logging.getLogger(__name__).debug("%s", chosen, exc_info=chosen)
             chosen.__traceback__ = strip_library_frames(chosen.__traceback__)
             chosen.__suppress_context__ = True
         if chosen is not error:

@@ -1,11 +1,9 @@
 """Loading, checking and calling the user's learner. Light devices do that too, so it needs no dependency."""
 
-import difflib
 import importlib
 import inspect
 import os
 import sys
-import traceback
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -107,7 +105,7 @@ def wrap_learner_error(error: Exception, source: str = "") -> LearnerFailed:
     )
 
 
-def call_user_code(function: Callable[[], ResultT]) -> ResultT:  # noqa: UP047  # A device may have Python 3.11.
+def call_user_code(function: Callable[[], ResultT]) -> ResultT:
     """Call a function of the user's code and return its result.
 
     Raises:
@@ -129,6 +127,8 @@ def print_user_traceback(error: SwarmError) -> None:
         and cause
         and (isinstance(cause, SyntaxError) or strip_library_frames(cause.__traceback__))
     ):
+        import traceback  # Only errors need this module, and a light device has little memory.
+
         traceback.print_exception(cause)
 
 
@@ -148,6 +148,8 @@ def _import_user_module(name: str) -> Any:
 def _get_module_attribute(module: Any, name: str) -> Any:
     if not hasattr(module, name):
         names_by_lowercase = {attribute.lower(): attribute for attribute in vars(module)}
+        import difflib
+
         matches = difflib.get_close_matches(name.lower(), names_by_lowercase, n=1)
         hint = (
             f"Did you mean {names_by_lowercase[matches[0]]}?"

@@ -3,11 +3,11 @@
 Each side has a self-signed certificate with an extension in which its secp256k1 key signs the certificate's key.
 """
 
+import os
 import socket
 import ssl
 from datetime import datetime
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -45,11 +45,15 @@ def create_client_context(secret: bytes, private_folder: Path) -> ssl.SSLContext
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    with TemporaryDirectory(dir=private_folder) as folder:  # `ssl` reads a key only from a file.
-        file = Path(folder, "certificate.pem")
+    # `ssl` reads a key only from a file. Importing `tempfile` would load four compression libraries.
+    file = private_folder / f"certificate-{os.urandom(8).hex()}.pem"
+    file.touch(mode=0o600, exist_ok=False)
+    try:
         key = own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         file.write_bytes(certificate.public_bytes(Encoding.PEM) + key)
         context.load_cert_chain(file)
+    finally:
+        file.unlink()
     return context
 
 

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.packaging
 
 EXPECTED_PARTS = {
     "swarmp2p": {"libp2p", "@openzeppelin/contracts"},
+    "swarmp2p_device": {"cryptography", "numpy", "safetensors"},
     "swarmp2p_validator": {"stdlib", "github.com/cometbft/cometbft"},
     "fastecdsa": {"fastecdsa", "gmp"},
     "coincurve": {"coincurve", "secp256k1"},
@@ -29,6 +30,7 @@ def test_checksums_and_bill_of_materials_cover_every_distribution(tmp_path):
     subprocess.run([sys.executable, CHECKOUT / "tools/build_release.py", tmp_path], check=True)
     distributions = {path.name for pattern in ("*.whl", "*.tar.gz") for path in release.glob(pattern)}
     counts = Counter(name.split("-")[0] for name in distributions)
+    assert counts.pop("swarmp2p_device") == 1
     # Other dependencies lack wheels only until they publish them for the latest Python.
     assert counts >= Counter(swarmp2p=2, swarmp2p_validator=3, fastecdsa=3, coincurve=2, python_baseconv=1, varint=1)
     assert [name for name in distributions if "-linux_" in name] == []

@@ -7,6 +7,7 @@ as uint16.
 """
 
 from collections.abc import Mapping, Sequence
+from functools import cache
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -29,9 +30,13 @@ LIMITS: Mapping[str, float] = {"F64": 1e36, "F32": 1e36, "F16": 65504.0, "BF16":
 
 _POSITIVE_ZERO_16_BIT_PATTERN = np.uint16(0)
 _NEGATIVE_ZERO_16_BIT_PATTERN = np.uint16(0x8000)
-with np.errstate(all="ignore"):
-    _FLOAT16_TO_FLOAT32 = np.arange(2**16, dtype="<u2").view("<f2").astype(np.float32)
-    """The float32 value of each float16 bit pattern. A lookup is 2.5 times as fast as NumPy's conversion."""
+
+
+@cache
+def _tabulate_float16() -> TensorElementArray:
+    """Return the float32 value of each float16 bit pattern. A lookup is 2.5 times as fast as NumPy's conversion."""
+    with np.errstate(all="ignore"):
+        return np.arange(2**16, dtype="<u2").view("<f2").astype(np.float32)
 
 
 def widen(dtype: str, values: TensorElementArray, out: TensorElementArray) -> None:
@@ -44,7 +49,7 @@ def widen(dtype: str, values: TensorElementArray, out: TensorElementArray) -> No
         out: The array that receives the result. Its dtype must be `FLOATS[dtype]`.
     """
     if dtype == "F16":
-        np.take(_FLOAT16_TO_FLOAT32, values.view(np.uint16), out=out, mode="clip")
+        np.take(_tabulate_float16(), values.view(np.uint16), out=out, mode="clip")
     elif dtype == "BF16":
         bits = out.view(np.uint32)
         np.copyto(bits, values)

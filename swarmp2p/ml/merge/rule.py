@@ -36,6 +36,7 @@ from swarmp2p.ml.merge.chunk_layout import (
     tensor_byte_ranges,
 )
 from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME, Wire
+from swarmp2p.ml.merge.delta_codec import ModelDeltaCodec
 from swarmp2p.ml.merge.floats import FLOATS, TensorElementArray, narrow, widen
 from swarmp2p.ml.merge.masked_grid import MaskedGridCodec
 from swarmp2p.ml.merge.masked_range import MaskedRangeCodec
@@ -47,7 +48,7 @@ from swarmp2p.ml.merge.mean_kernels import (
     element_block_slices,
     require_ieee_arithmetic,
 )
-from swarmp2p.ml.merge.quantization import MERGED_MODEL_STEPS_BY_CODEC, ModelDeltaCodec
+from swarmp2p.ml.merge.quantization import MERGED_MODEL_STEPS_BY_CODEC
 from swarmp2p.ml.merge.rule_parameters import (
     Parameter,
     RuleParameterValue,

@@ -11,11 +11,10 @@ from typing import ClassVar
 import numpy as np
 
 from swarmp2p.ml.merge.chunk_layout import FileChunkBytes, SameDtypeElementRun
+from swarmp2p.ml.merge.delta_codec import ModelDeltaCodec, _view_chunk_elements
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.quantization import (
     ELEMENTS_PER_SCALE_FACTOR,
-    ModelDeltaCodec,
-    _view_chunk_elements,
     add_delta_within_limits,
 )
 

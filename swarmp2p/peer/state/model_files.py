@@ -18,7 +18,7 @@ from swarmp2p.core.model_slices import chunk_range_of_slice
 from swarmp2p.core.tensor_schema import ModelFileSchema, require_chunk_aligned_elements
 from swarmp2p.core.types import NO_DIGEST, Bitmap, Digest
 from swarmp2p.dataplane.content.interface import ContentStore, PartialFileWithOptionalMethods, StoreWithOptionalMethods
-from swarmp2p.ml.merge.quantization import ModelDeltaCodec
+from swarmp2p.ml.merge.delta_codec import ModelDeltaCodec
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
