@@ -178,6 +178,9 @@ contracts: $(NODE) $(FORGE_OUTPUT) ## Test the contracts, and check their format
 
 validator: $(VALIDATOR) ## Build the validator's wheel with Go, and install it into .venv
 
+device-wheel: $(DEMO) ## Build the wheel of swarmp2p-device, for light devices, in dist/
+	$(BIN)/python tools/uv build --quiet --wheel --out-dir dist device
+
 validator-wheels: ## Build the validator's wheels for Linux and macOS in dist/
 	@tools/system-packages go 27
 	$(PYTHON) validator/build_wheel.py dist --all
@@ -197,7 +200,7 @@ validator-test: $(VALIDATOR) ## Run gofmt, go vet and the validator's Go tests
 kubo: $(KUBO) ## Install the Kubo IPFS node with micromamba, or else build it
 
 # The options in ARGS decide what `make interop` installs and runs. See interop/README.md.
-OWN_SERVICES := $(filter --kubo-api% --chain-rpc% --relay% --peer-command%,$(ARGS))
+OWN_SERVICES := $(filter --kubo-api% --chain-rpc% --relay% --peer-command% --device-command%,$(ARGS))
 
 interop-programs: $(NODE) $(if $(filter --kubo-binary%,$(ARGS)),,$(KUBO)) $(JAVASCRIPT) $(VALIDATOR)
 	@tools/system-packages nginx
@@ -207,7 +210,7 @@ interop-programs: $(NODE) $(if $(filter --kubo-binary%,$(ARGS)),,$(KUBO)) $(JAVA
 
 interop: ## Test against anvil, Kubo, Helia, js-libp2p and Chromium, or test your own peer and services
 ifdef OWN_SERVICES
-interop: $(INTEROP) $(if $(findstring interop/member/run,$(ARGS)),$(JAVASCRIPT))
+interop: $(INTEROP) $(if $(findstring interop/member/run,$(ARGS))$(findstring interop/device/run,$(ARGS)),$(JAVASCRIPT))
 	$(BIN)/python -m pytest interop/external -v --junitxml=interop/results.xml $(ARGS)
 else
 interop: $(VENV) $(if $(filter --skip-missing,$(ARGS)),,interop-programs)

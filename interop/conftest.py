@@ -17,6 +17,7 @@ DEPENDENT_OPTIONS = {
     "--chain-rpc": ("--chain-key",),
     "--relay": ("--relay-swarm", "--relay-key"),
     "--peer-command": ("--peer-role", "--peer-timeout"),
+    "--device-command": ("--device-timeout",),
 }
 """The options that name a tester's own service, each with the options that have no effect without it."""
 
@@ -34,6 +35,8 @@ def pytest_addoption(parser):
     add("--peer-command", metavar="COMMAND", help="Test the peer that this shell command starts.")
     add("--peer-role", choices=("merge", "train"), help="Whether that peer merges (the default) or only trains.")
     add("--peer-timeout", metavar="SECONDS", type=float, help="The time that the peer has for one scenario (60).")
+    add("--device-command", metavar="COMMAND", help="Test the light device that this shell command checks in once.")
+    add("--device-timeout", metavar="SECONDS", type=float, help="The time that the device has for one check-in (30).")
 
 
 def pytest_configure(config):
@@ -47,8 +50,9 @@ def pytest_configure(config):
         for option in dependents:
             if config.getoption(option) is not None and config.getoption(service) is None:
                 raise pytest.UsageError(f"{option} has no effect without {service}.")
-    if (timeout := config.getoption("--peer-timeout")) is not None and not timeout > 0:
-        raise pytest.UsageError(f"--peer-timeout={timeout:g} is not a positive number of seconds.")
+    for option in ("--peer-timeout", "--device-timeout"):
+        if (timeout := config.getoption(option)) is not None and not timeout > 0:
+            raise pytest.UsageError(f"{option}={timeout:g} is not a positive number of seconds.")
     if config.getoption("--relay") is not None and (
         config.getoption("--relay-swarm") is None or len(set(config.getoption("--relay-key") or ())) != 2
     ):

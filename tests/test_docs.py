@@ -49,6 +49,7 @@ UNTRIED = {
     "docs/guides/operations/containers.md": "`make accept-deploy` installs Podman and runs the page's commands",
     "docs/guides/advanced/simulate-at-scale.md": "`make accept-deploy` runs the commands in network namespaces",
     "docs/reference/protocol/peer-tests.md": "it needs the reader's peer: `make accept-peers` tests our own",
+    "docs/reference/protocol/device-tests.md": "it needs the reader's device: `make accept-devices` tests our own",
     "docs/reference/releases.md": "it needs the reader's test: tests/peer/hosting/test_releases.py makes the same calls",
     "docs/install.md": "`make accept-packaging` and `make accept-pip` add the package to an app, and "
     "`make accept-deploy` runs the other commands in a minimal Debian",

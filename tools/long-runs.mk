@@ -303,6 +303,9 @@ accept-packaging: $(VENV) ## Build a release, install the wheel, the sdist and a
 	@tools/system-packages gmp
 	$(BIN)/python -m pytest -rP -m packaging interop/manual/test_packages.py interop/acceptance/packaging/accept_*.py $(ARGS)
 
+accept-small-installation: $(VENV) ## Install swarmp2p-device on Python 3.11 to 3.15, check in at a gateway, and measure the device
+	$(BIN)/python -m pytest -rP interop/acceptance/accept_small_installation.py $(ARGS)
+
 accept-pip: $(VENV) $(DEBIAN_ROOT) ## Install a release and a Git URL with plain pip in a Debian without a compiler, and train; needs root
 	@tools/system-packages go 27
 	@tools/system-packages gmp
@@ -331,6 +334,9 @@ accept-masked-project: $(VENV) ## Train projects and studies under masks, lose s
 
 accept-peers: $(VENV) $(JAVASCRIPT) ## Run the scenarios of --peer-command with correct and broken members, and from the light set-up
 	$(BIN)/python -m pytest -v interop/acceptance/accept_peers.py $(ARGS)
+
+accept-devices: $(VENV) $(JAVASCRIPT) ## Run the scenarios of --device-command with correct and broken light devices
+	$(BIN)/python -m pytest -v interop/acceptance/accept_devices.py $(ARGS)
 
 accept-nat: $(VENV) $(VALIDATOR) ## Run apps, projects, studies, validators and fleets behind NATs, through relays; needs root
 	@tools/system-packages bubblewrap

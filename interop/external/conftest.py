@@ -1,4 +1,4 @@
-"""The fixture and the table of results of `--peer-command`."""
+"""The fixture of `--peer-command`, and the tables of its results and those of `--device-command`."""
 
 from functools import partial
 
@@ -42,17 +42,22 @@ def pytest_runtest_call(item):
 
 
 def pytest_terminal_summary(terminalreporter):
+    for subject in ("peer", "device"):
+        _print_results(terminalreporter, subject)
+
+
+def _print_results(terminalreporter, subject):
     reports = [
         report
         for outcome in ("passed", "failed", "error", "skipped")
         for report in terminalreporter.stats.get(outcome, ())
-        if "external/test_peer.py::" in report.nodeid
+        if f"external/test_{subject}.py::" in report.nodeid
     ]
     if not reports:
         return
-    terminalreporter.section("results of your peer")
-    terminalreporter.line(f"{'Scenario':26}{'Result':9}{'Seconds':>7}  Section of the specification")
+    terminalreporter.section(f"results of your {subject}")
+    terminalreporter.line(f"{'Scenario':28}{'Result':9}{'Seconds':>7}  Section of the specification")
     for report in sorted(reports, key=lambda report: report.location[1]):
         scenario = report.nodeid.rpartition("::test_")[2]
         section = dict(report.user_properties).get("section", "")
-        terminalreporter.line(f"{scenario:26}{report.outcome:9}{report.duration:7.1f}  {section}".rstrip())
+        terminalreporter.line(f"{scenario:28}{report.outcome:9}{report.duration:7.1f}  {section}".rstrip())

@@ -3,7 +3,6 @@
 import os
 import signal
 import subprocess
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,17 +25,13 @@ The suite holds the other end of that pipe, so the peer ends with the suite, eve
 
 
 class PeerProcess:
-    """A tester's peer. `on_exit` is called in `nursery` when it has exited."""
+    """A tester's peer or light device."""
 
-    def __init__(
-        self, command: str, folder: Path, share: Share, nursery: trio.Nursery, on_exit: Callable[[], None]
-    ) -> None:
+    def __init__(self, command: str, folder: Path, share: Share) -> None:
         self.home = folder / "peer"
         self.share = share
         self._command = command
         self._log = folder / "peer.log"
-        self._nursery = nursery
-        self._on_exit = on_exit
         self._process: trio.Process | None = None
         self.home.mkdir(mode=0o700)
         self._log.touch()
@@ -46,23 +41,23 @@ class PeerProcess:
         """The code with which the peer has exited by itself, or None."""
         return None if self._process is None else self._process.returncode
 
-    async def start(self, ticket: str) -> None:
+    async def start(self, ticket: str, **variables: str) -> None:
         environment = os.environ | {
             "INTEROP_TICKET": ticket,
             "INTEROP_HOME": str(self.home),
             "INTEROP_TARGET": str(self.share.target),
             "INTEROP_WEIGHT": str(self.share.weight),
+            **variables,
         }
         with self._log.open("ab") as log:
             self._process = await trio.lowlevel.open_process(
                 ["/bin/sh", "-c", WATCHDOG_SCRIPT, self._command], env=environment, start_new_session=True,
                 stdin=subprocess.PIPE, stdout=log, stderr=log,
             )  # fmt: skip
-        self._nursery.start_soon(self._report_exit, self._process)
 
-    async def _report_exit(self, process: trio.Process) -> None:
-        await process.wait()
-        self._on_exit()
+    async def wait(self) -> int | None:
+        """Return the exit code once the process has ended, or None if it has been killed before this call."""
+        return None if self._process is None else await self._process.wait()
 
     async def kill(self) -> None:
         """Send SIGKILL to the peer and its children, and wait for the peer's end."""
@@ -82,5 +77,5 @@ class PeerProcess:
             log.seek(max(0, self._log.stat().st_size - SHOWN_OUTPUT_BYTES))
             lines = log.read().decode(errors="replace").splitlines()[-SHOWN_OUTPUT_LINES:]
         if not lines:
-            return "The peer printed nothing."
-        return "\n  ".join([f"The end of the peer's output in {self._log}:", *map(escape_to_single_line, lines)])
+            return "The command printed nothing."
+        return "\n  ".join([f"The end of the command's output in {self._log}:", *map(escape_to_single_line, lines)])

@@ -24,6 +24,14 @@ class Section(StrEnum):
     FINAL_MODEL = "docs/reference/protocol.md#serving-the-final-model"
     CRASH_SAFETY = "docs/reference/protocol.md#10-crash-safety-and-invariants"
     VERIFICATION = "docs/reference/protocol/contract-interface.md#verify-a-merge"
+    DEVICE_TASK = "docs/reference/protocol/device-tests.md#the-task"
+    DEVICE_CONNECTIONS = "docs/reference/protocol/light-devices.md#connections"
+    DEVICE_MESSAGES = "docs/reference/protocol/light-devices.md#messages"
+    DEVICE_PASS = "docs/reference/protocol/light-devices.md#the-pass"
+    DEVICE_DOWNLOADS = "docs/reference/protocol/light-devices.md#downloads"
+    DEVICE_DIFFERENCE = "docs/reference/protocol/light-devices.md#the-difference"
+    DEVICE_UPLOADS = "docs/reference/protocol/light-devices.md#uploads"
+    DEVICE_MOVES = "docs/reference/protocol/light-devices.md#devices-that-move"
 
 
 class Violation(Exception):

@@ -86,7 +86,7 @@ class StagedSwarm:
         self.nursery = nursery
         self.members: list[StagedMember] = []
         """The Python members, starting with the founder."""
-        self.process = PeerProcess(subject.command, folder, PEER_SHARE, nursery, self._wake)
+        self.process = PeerProcess(subject.command, folder, PEER_SHARE)
         self.head = b""
         """The model from which the members train in the current round."""
         self.signed: set[RoundMessage] = set()
@@ -189,8 +189,13 @@ class StagedSwarm:
         """Start the peer. Its time limit runs from its first start."""
         self._deadline = self._deadline or trio.current_time() + self.subject.timeout
         await self.process.start(ticket or self.ticket)
+        self.nursery.start_soon(self._wake_at_exit)
 
     # Observing
+
+    async def _wake_at_exit(self) -> None:
+        await self.process.wait()
+        self._wake()
 
     def _wake(self) -> None:
         self._changed.set()

@@ -42,16 +42,21 @@ def build_command(fault, folder):
     """Return the command that starts a member with a fault. A JavaScript member's source is copied into `folder`."""
     if fault not in JAVASCRIPT_FAULTS:
         return shlex.join([sys.executable, "-m", __name__, fault])
-    member = folder / "interop/member"
-    for path in ("interop/member", "interop/observer"):
+    return build_javascript_command("member", JAVASCRIPT_FAULTS[fault], folder)
+
+
+def build_javascript_command(program, change, folder):
+    """Return the command for a copy of interop/PROGRAM, in which `change` replaces one text in one file."""
+    directory = folder / "interop" / program
+    for path in ("interop/device", "interop/member", "interop/observer"):
         shutil.copytree(ROOT / path, folder / path)
     for path in ("swarmp2p", "interop/node_modules", "interop/package.json"):
         (folder / path).symlink_to(ROOT / path)
-    name, correct, wrong = JAVASCRIPT_FAULTS[fault]
-    source = (member / name).read_text()
+    name, correct, wrong = change
+    source = (directory / name).read_text()
     assert source.count(correct) == 1
-    (member / name).write_text(source.replace(correct, wrong))
-    return shlex.join([str(NODE), str(member / "main.js")])
+    (directory / name).write_text(source.replace(correct, wrong))
+    return shlex.join([str(NODE), str(directory / "main.js")])
 
 
 def never_gossip(peer):

@@ -35,11 +35,11 @@ def read_scenario_results(path):
     return results
 
 
-def run_scenarios(folder, command, *options, only=None):
-    """Test the peer that `command` starts, and return the results by scenario and the output."""
+def run_scenarios(folder, command, *options, only=None, subject="peer"):
+    """Test the peer or the device that `command` starts, and return the results by scenario and the output."""
     report = folder / "results.xml"
-    selection = "interop/external/test_peer.py" + (f"::test_{only}" if only else "")
-    code, output = run_pytest(selection, f"--peer-command={command}", f"--junitxml={report}", *options)
+    selection = f"interop/external/test_{subject}.py" + (f"::test_{only}" if only else "")
+    code, output = run_pytest(selection, f"--{subject}-command={command}", f"--junitxml={report}", *options)
     assert report.exists(), output
     results = read_scenario_results(report)
     assert (code == 0) == all(result.outcome == "passed" for result in results.values()), output

@@ -1,4 +1,4 @@
-"""Generators of the test vectors for tickets, manifests, masked updates, the roster and the merge plan.
+"""Generators of the test vectors for tickets, manifests, masked updates, the roster, the merge plan and light devices.
 
 Run `python -m tests.vectors` to write them to interop/vectors/. The generators follow the text of the specification, and
 use swarmp2p only for keys, signatures and Keccak-256. The tests beside them check swarmp2p against the files.
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 FOLDER = Path(__file__).parents[2] / "interop" / "vectors"
-NAMES = ("tickets", "manifests", "masked", "masked_grid", "roster", "merge_plan")
+NAMES = ("tickets", "manifests", "masked", "masked_grid", "roster", "merge_plan", "light_devices")
 """Each name is that of a file in `FOLDER`, and of the module whose function `vectors` returns its content."""
 
 
