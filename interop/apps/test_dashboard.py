@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -23,6 +24,7 @@ import pytest
 from interop.support.browser import Browser, needs_chromium, open_browser
 from swarmp2p import BlockingSwarmPeer
 from swarmp2p.dataplane.content.unixfs import cid_text
+from swarmp2p.peer.devices.overview import DeviceInfo, summarize_devices
 from swarmp2p.reporting.round_wait import RoundWait
 from swarmp2p.reporting.server import serve_dashboard
 from swarmp2p.reporting.state import DashboardState
@@ -180,6 +182,21 @@ def test_unreachable_members_warning_appears_above_the_metrics(browser: Browser,
             board.own = own | {"running": False}
         browser.until(lambda: "not running" in browser.text("#own"))
         assert browser.run("return document.querySelector('#unreached').hidden")
+    assert [each for each in browser.complaints() if "ERR_" not in each] == []
+
+
+def test_page_shows_which_light_devices_were_heard_and_clipped(browser: Browser, told: ToldSwarm) -> None:
+    now = time.time()
+    devices = [DeviceInfo(f"kiosk-{number}", True, "invited") for number in range(500)]
+    devices[7] = DeviceInfo(EVIL, True, "active", now - 600, now, was_clipped=True, gateway="west")
+    board = replace(told.board(), own=told.own(1) | {"devices": summarize_devices(devices, now)})
+    with serve_dashboard(board) as url:
+        browser.look(1600)
+        browser.open(url)
+        browser.until(lambda: "Heard" in browser.text("#devices"))
+        text = browser.text("#devices")
+        assert all(part in text for part in ("1 of 500", " min ago", f"Clipped\n{EVIL}", "489 more"))
+        save_screenshot(browser, "devices")
     assert [each for each in browser.complaints() if "ERR_" not in each] == []
 
 

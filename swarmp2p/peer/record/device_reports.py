@@ -25,6 +25,7 @@ MAX_ROWS_PER_REPORT = 500
 MAX_REPORT_BYTES = 128 * MAX_ROWS_PER_REPORT
 REQUEST_TIMEOUT = 10.0
 POLL_INTERVAL = 1.0
+FIRST_TICKET_POLL_INTERVAL = 30.0
 MAX_CPU_SHARE = 0.005
 """The share of the time that summaries may take. A larger fleet's summary is therefore renewed less often."""
 _STORED = b"y"
@@ -44,8 +45,8 @@ class DeviceReports:
         is_founder = ctx.store.me == self._founder
         if is_founder:
             self._swarm.serve(PROTOCOL, self._receive, max_bytes=MAX_REPORT_BYTES)
-            while not (self._home / DEVICE_TICKETS_FILE).exists():
-                await trio.sleep(POLL_INTERVAL)
+            while not (ctx.extensions.device_routes or (self._home / DEVICE_TICKETS_FILE).exists()):
+                await trio.sleep(FIRST_TICKET_POLL_INTERVAL)
         elif not ctx.extensions.device_routes:
             return
         with ignore_record_errors(), closing(await trio.to_thread.run_sync(open_activity, self._home)) as activity:
