@@ -112,6 +112,10 @@ bench-protected-learners: $(VENV) ## Measure what the minimum of ten rows costs 
 bench-drift: $(VENV) ## Compare the best and the latest model of a swarm without an end on drifting data
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.drift $(ARGS)
 
+bench-gateway-accuracy: $(VENV) $(GATEWAY_DATA) ## Compare a gateway of 1,000 devices in shifts with pooled training and FedAvg, in about 10 minutes
+	@tools/system-packages fashion-mnist
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.gateway_accuracy $(ARGS)
+
 bench-boosting: $(VENV) ## Measure the time and memory of boosted trees on up to a million rows (has bounds)
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.speed.boosting $(ARGS)
 

@@ -49,8 +49,8 @@ class Shift(Regression):
 class ObservedGateway(Gateway):
     """A gateway whose test can wait for its models."""
 
-    def __init__(self, size=TRUTH.size):
-        super().__init__(initial_model(size))
+    def __init__(self, size=TRUTH.size, **other_tensors):
+        super().__init__(initial_model(size) | other_tensors)
         self.models = Queue()
 
     def set_weights(self, weights):

@@ -13,7 +13,6 @@ from swarmp2p import (
     BlockingSwarmPeer,
     ConfigError,
     FounderHome,
-    Gateway,
     HomeLocked,
     InvitationRefused,
     PeerUnreachable,
@@ -32,7 +31,7 @@ from swarmp2p.device.tls import create_client_context
 from swarmp2p.peer.devices import downloads
 from swarmp2p.peer.devices.passes import DevicePass, DeviceTicket, DeviceTickets, sign_pass
 from swarmp2p.peer.files import release_files
-from tests.device.support import TRUTH, ObservedGateway, Regression, Shift, found_gateway, initial_model
+from tests.device.support import TRUTH, ObservedGateway, Regression, Shift, found_gateway
 
 pytestmark = pytest.mark.integration
 
@@ -98,6 +97,25 @@ def test_devices_that_are_online_one_at_a_time_learn_what_none_can_alone(tmp_pat
     assert model[:3] == pytest.approx(TRUTH[:3], rel=0.1)
     fleet.check_in("kiosk-0", devices["kiosk-0"])
     np.testing.assert_array_equal(devices["kiosk-0"].weights["w"], model)
+
+
+def test_running_statistics_get_the_plain_mean_of_a_round(tmp_path, stack):
+    class Normalized(Shift):
+        def train(self, interval):
+            super().train(interval)
+            self.weights["norm.running_var"] += self.change
+
+    statistics = {"norm.running_var": np.ones(2, np.float32)}
+    gateway = ObservedGateway(**statistics)
+    fleet = Fleet(tmp_path, stack.enter_context(found_gateway(tmp_path / "gateway", gateway)), gateway)
+    gateway.next_model()
+    learner = Normalized(1)
+    learner.weights |= statistics
+    fleet.train_round(dict.fromkeys("abc", learner))
+    fleet.train_round(dict.fromkeys("def", learner))
+    model = fleet.check_in("a", learner).load_weights()
+    assert model["w"] == pytest.approx(1 + 0.5 + 2)
+    assert model["norm.running_var"] == pytest.approx(1 + 1 + 1)
 
 
 def test_a_revocation_and_a_rollback_reach_the_memory(fleet):
@@ -227,8 +245,6 @@ def test_mistakes_name_their_cause(idle_fleet, tmp_path):
         founder.device_ticket("member")
     with pytest.raises(ConfigError, match="other arguments"):
         founder.reader_ticket("careless")
-    with pytest.raises(ConfigError, match="batch normalization"):
-        Gateway(initial_model() | {"norm.running_var": np.ones(2, np.float32)})
 
 
 def test_a_device_sends_nothing_to_a_server_with_another_key(idle_fleet, tmp_path):

@@ -1,7 +1,8 @@
 """A gateway's memory gives the right step, keeps what it has acknowledged, and stays within its limit."""
 
 import hashlib
-from contextlib import closing
+from contextlib import closing, suppress
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -16,8 +17,8 @@ SIZE = 300
 BYTES = count_difference_bytes(SIZE)
 
 
-def open_memory(folder, places=100):
-    memory = GatewayMemory(folder / "memory", SIZE, places * BYTES)
+def open_memory(folder=None, places=100, statistics=None):
+    memory = GatewayMemory(folder / "memory" if folder else ":memory:", SIZE, places * BYTES, statistics)
     memory.add_start("start")
     return memory
 
@@ -39,6 +40,13 @@ def describe(device, data, rows=10, sequence=0, start="start"):
 def leave(memory, device, change, round_="1", **fields):
     data = encode(change)
     assert memory.receive(describe(device, data, **fields), 0, data, round_) == BYTES
+
+
+def start_round(memory, round_="1"):
+    """Take a step, and let the name "start" stand for the next model."""
+    taken = memory.take_step(round_)
+    memory.add_start("start")
+    return taken
 
 
 def step(memory, round_="1"):
@@ -160,11 +168,12 @@ def test_a_full_memory_forgets_the_oldest_device_but_no_waiting_difference(tmp_p
         open_memory(tmp_path, places=2)
 
 
-@pytest.mark.parametrize(("known", "needed"), [(0, 3), (4, 3), (12, 6), (50, 10)])
-def test_a_step_waits_for_enough_devices(memory, known, needed):
+@pytest.mark.parametrize(("known", "needed"), [(0, 3), (4, 3), (12, 6), (50, 10), (768, 12)])
+def test_a_step_waits_for_enough_devices(known, needed):
+    memory = open_memory(places=1000)
     for device in range(known):
         leave(memory, str(device), 1)
-    memory.take_step("1")
+    start_round(memory)
     for device in range(needed):
         assert not memory.has_enough_news()
         leave(memory, str(device), 2)
@@ -184,3 +193,105 @@ def test_only_a_lone_device_or_a_long_wait_starts_a_step_early(memory, monkeypat
     assert not memory.has_enough_news()
     monkeypatch.setattr(memory_module, "MAX_WAIT_SECONDS", -1)
     assert memory.has_enough_news()
+
+
+def test_a_device_that_keeps_uploading_does_not_postpone_the_step(memory, monkeypatch):
+    for device in "abc":
+        leave(memory, device, 1)
+    start_round(memory)
+    for minute, is_due in [(0, False), (40, False), (80, True)]:
+        monkeypatch.setattr(memory_module, "time", SimpleNamespace(time=lambda minute=minute: 60.0 * minute))
+        leave(memory, "a", 2 + minute)
+        assert memory.has_enough_news() == is_due
+
+
+def test_a_moved_device_that_uploads_in_every_round_counts_from_the_second(memory):
+    leave(memory, "a", 1, round_="7", sequence=1)
+    assert step(memory, "7") == 0
+    leave(memory, "a", 2, round_="8", sequence=1)
+    assert step(memory, "8") == 2
+
+
+@pytest.mark.parametrize(("asleep", "pauses"), [(10, False), (11, True)])
+def test_rounds_pause_while_more_than_a_third_of_the_fleet_is_silent(asleep, pauses):
+    memory = open_memory()
+    for device in range(30):
+        leave(memory, str(device), 1)
+    for round_ in range(33):
+        assert memory.has_enough_news()
+        assert start_round(memory).damping == 1
+        for device in range(asleep, 30):
+            leave(memory, str(device), 2 + round_)
+    assert memory.has_enough_news() != pauses
+    assert start_round(memory).damping == (0.25 if pauses else 1)
+    assert start_round(memory).damping == 1  # Without news, only another gateway starts a round.
+    for device in range(1, 11):
+        leave(memory, str(device), 0.5)
+        leave(memory, str(device + 10), 0.5)
+    assert memory.has_enough_news()
+
+
+@pytest.mark.parametrize(("fresh", "is_due", "damping"), [(13, False, 1 / 5), (14, True, 1)])
+def test_a_step_waits_or_is_damped_while_more_than_a_third_of_its_differences_are_late(fresh, is_due, damping):
+    memory = open_memory()
+    memory.add_start("old")
+    for _ in range(2):
+        start_round(memory)
+    for device in range(7):
+        leave(memory, f"late {device}", 1, start="old")
+    for device in range(fresh):
+        leave(memory, str(device), 1)
+    assert memory.has_enough_news() == is_due
+    assert memory.take_step("3").damping == damping
+
+
+@pytest.mark.parametrize(("weights", "statistics"), [(100, 1e4), (1, 1e6)], ids=["weights", "statistics"])
+def test_large_running_statistics_hide_no_broken_device(weights, statistics):
+    memory = open_memory(statistics=np.arange(256, SIZE))
+    for device, change in {"a": (1, 1e4), "b": (1, 2e4), "c": (2, 1e4), "broken": (weights, statistics)}.items():
+        leave(memory, device, np.repeat(change, [256, SIZE - 256]))
+    assert memory.take_step("1").clipped == {"broken"}
+
+
+def test_running_statistics_follow_only_the_new_differences():
+    memory = open_memory(statistics=np.arange(1))
+    leave(memory, "a", -1)
+    start_round(memory)
+    leave(memory, "b", 1, rows=30)
+    leave(memory, "c", 2, rows=10)
+    assert memory.take_step("2").change[:2] == pytest.approx([1.25, -1 + 1.25])
+
+
+def test_the_running_counts_equal_those_after_a_restart(tmp_path):
+    rng = np.random.default_rng(0)
+    with closing(open_memory(tmp_path, places=6)) as memory:
+        for number in range(120):
+            device, data = str(rng.integers(9)), encode(1 + number)
+            action = rng.choice(["upload", "piece", "revoke", "step"], p=[0.6, 0.2, 0.1, 0.1])
+            if action == "revoke":
+                memory.forget({device})
+            elif action == "step":
+                start_round(memory)
+            else:
+                with suppress(DeviceRefusal):
+                    memory.receive(describe(device, data, 10 + number), 0, data[:9] if action == "piece" else data, "1")
+            with closing(GatewayMemory(tmp_path / "memory", SIZE, 6 * BYTES)) as restarted:
+                assert memory._take_census(memory._db) == restarted._take_census(restarted._db)
+
+
+def test_an_upload_and_a_poll_cost_the_same_in_a_larger_full_memory():
+    def count_sqlite_instructions(devices):
+        memory = open_memory(places=devices)
+        for device in range(devices):
+            leave(memory, str(device), 1)
+        start_round(memory)
+        memory.has_enough_news()
+        instructions = []
+        memory._db.set_progress_handler(lambda: instructions.append(1), 1)
+        for device in ("new", "newer", "7"):
+            leave(memory, device, 2)
+            memory.has_enough_news()
+            memory.count_rows()
+        return len(instructions)
+
+    assert count_sqlite_instructions(500) < 1.1 * count_sqlite_instructions(20)

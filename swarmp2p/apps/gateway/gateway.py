@@ -18,10 +18,11 @@ from safetensors.numpy import save
 
 from swarmp2p import timeouts
 from swarmp2p.apps.gateway.memory import GatewayMemory, Upload
+from swarmp2p.apps.gateway.optimizer import GatewayOptimizer, find_statistics
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
-from swarmp2p.device.differences import add_flattened, as_arrays, flatten, list_float_tensors
+from swarmp2p.device.differences import as_arrays, flatten, list_float_tensors
 from swarmp2p.device.protocol import MIN_ROWS, START_ROUTE, UPLOAD_ROUTE, DeviceRefusal, Message
 from swarmp2p.peer.devices.downloads import Download, Downloads
 from swarmp2p.peer.devices.passes import DevicePass
@@ -31,7 +32,6 @@ _log = logging.getLogger(__name__)
 
 MEMORY_FILE = "gateway.sqlite"
 DEFAULT_MAX_BYTES = 10 * 10**9
-MOMENTUM = 0.5
 MOVED_DEVICES_PROTOCOL = "gateway.moved-devices"
 MAX_MOVED_DEVICES_BYTES = 1 << 24
 REQUEST_TIMEOUT = 5.0
@@ -41,8 +41,8 @@ REFERRAL_INTERVAL = 10.0
 class Gateway:
     """A learner that has no data, and instead combines the differences that light devices leave with it.
 
-    Pass it as the `learner` of `create` or `join`. Its peer then answers `check_in` on its port. A round starts when ten
-    devices have reported, or half of a smaller fleet, and at the latest an hour after an upload.
+    Pass it as the `learner` of `create` or `join`. Its peer then answers `check_in` on its port. A round starts when
+    enough of the fleet has reported, and at the latest an hour after an upload.
 
     Args:
         weights: The model as NumPy arrays or PyTorch tensors, with the names and shapes of the devices' learners. The
@@ -53,7 +53,7 @@ class Gateway:
             the gateway forgets the device that has been silent for longest.
 
     Raises:
-        ConfigError: If the model has no float tensor, or has batch normalization.
+        ConfigError: If the model has no float tensor.
 
     Example:
         ```python
@@ -79,7 +79,7 @@ class Gateway:
             raise ConfigError(f"Invalid value for `max_bytes`: {max_bytes!r:.60}.", "Pass an integer.")
         self._evaluate = evaluate
         self._max_bytes = int(max_bytes)
-        self._velocity: np.ndarray | None = None
+        self._optimizer = GatewayOptimizer(self._weights)
         self._stepped_rows: int | None = None
         """The rows behind the step that `_weights` include, or None until the next model has had one."""
         self._asked_round = ""
@@ -115,8 +115,7 @@ class Gateway:
             return
         self._memory.forget(revoked=self._swarm.revoked_tickets)
         step = self._memory.take_step(self._asked_round)
-        self._velocity = step.change if self._velocity is None else MOMENTUM * self._velocity + step.change
-        self._weights = add_flattened(self._weights, self._velocity)
+        self._weights = self._optimizer.apply(self._weights, step.change, step.damping)
         self._stepped_rows = step.rows
         self._swarm.record_device_step(step.heard, step.clipped)
         _log.info(
@@ -147,6 +146,7 @@ class Gateway:
         """
         self._weights = as_arrays(weights)
         self._stepped_rows = None
+        self._optimizer.observe(self._weights)
         with TemporaryFile(dir=self._swarm.home) as file:
             file.write(save(self._weights))
             start = Download.of(file, {})
@@ -156,7 +156,8 @@ class Gateway:
 
     def reset_training_state(self) -> None:
         """Forget all differences, because the next model does not descend from the one that they were trained from."""
-        self._start = self._velocity = None
+        self._start = None
+        self._optimizer = GatewayOptimizer(self._weights)
         self._downloads = Downloads()
         self._memory.clear()
 
@@ -181,7 +182,8 @@ class Gateway:
             swarm: The peer's access to its present swarm.
         """
         if self._home != swarm.home:
-            self._memory = GatewayMemory(swarm.home / MEMORY_FILE, flatten(self._weights).size, self._max_bytes)
+            elements, statistics = flatten(self._weights).size, find_statistics(self._weights)
+            self._memory = GatewayMemory(swarm.home / MEMORY_FILE, elements, self._max_bytes, statistics)
         self._swarm = swarm
         self._home = swarm.home
         self._next_referral = -math.inf
@@ -278,10 +280,5 @@ def _read_model(weights: Mapping[str, Any]) -> dict[str, np.ndarray]:
     if not isinstance(weights, Mapping) or not list_float_tensors(model := as_arrays(weights)):
         raise ConfigError(
             "A gateway needs a model with float tensors.", "Pass a dictionary such as model.state_dict() as `weights`."
-        )
-    if statistics := [name for name in model if name.endswith(("running_var", "moving_variance"))]:
-        raise ConfigError(
-            f"The model has batch normalization ({statistics[0]}), whose variances late differences could make negative.",
-            "Use group or layer normalization on light devices.",
         )
     return model

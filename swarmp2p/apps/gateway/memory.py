@@ -12,12 +12,13 @@ Invariants:
   next upload, revocation or move, or with its line of models.
 * Each difference takes one of a fixed number of places, so the file has a limit.
 * `_total` is the weighted sum of the applied differences, or None until a step has read them.
+* Only a round reads a line for each device. An upload or a poll reads those of the devices that have changed.
 """
 
 import hashlib
 import sqlite3
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from http import HTTPStatus
 from pathlib import Path
@@ -26,6 +27,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from swarmp2p.apps.gateway.pace import MAX_WAIT_SECONDS, RECENT_STEPS, Census, choose_damping, is_step_due
 from swarmp2p.common.files import SqliteStoreBase
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.device.differences import count_difference_bytes, decode_difference
@@ -35,22 +37,19 @@ CLIP_FACTOR = 3.0
 """The longest difference that counts in full, as a multiple of the median among the devices."""
 MAX_AGE = 200
 """The number of steps after which a silent device is forgotten, and a model is too old to have trained from."""
-ENOUGH_DEVICES = 10
-MIN_DEVICES = 3
-"""The fewest differences among which a median exposes a broken one."""
-MAX_WAIT_SECONDS = 3600.0
-"""The longest time for which a difference waits for those of other devices."""
 PARTIAL, NEW, APPLIED = range(3)
 
-_SCHEMA = """
+# `step` is that of a new difference's start, or the one that has applied a difference.
+_SCHEMA = f"""
 PRAGMA secure_delete = ON;
 PRAGMA foreign_keys = ON;
 CREATE TABLE IF NOT EXISTS differences (
     number INTEGER PRIMARY KEY, device TEXT NOT NULL, state INTEGER NOT NULL, name TEXT NOT NULL, rows INTEGER NOT NULL,
     sequence INTEGER NOT NULL, time REAL NOT NULL, received INTEGER NOT NULL DEFAULT 0, norm REAL, factor REAL, step INTEGER,
-    arrival TEXT, uploads INTEGER, UNIQUE (device, state)
+    arrival TEXT, uploads INTEGER, statistics_norm REAL, UNIQUE (device, state)
 );
 CREATE INDEX IF NOT EXISTS differences_by_age ON differences (state, time);
+CREATE INDEX IF NOT EXISTS replaceable_differences ON differences (time) WHERE state != {NEW};
 CREATE TABLE IF NOT EXISTS contents (number INTEGER PRIMARY KEY REFERENCES differences ON DELETE CASCADE, data BLOB NOT NULL);
 CREATE TABLE IF NOT EXISTS starts (id TEXT PRIMARY KEY, step INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS steps (count INTEGER NOT NULL);
@@ -77,19 +76,35 @@ class Step(NamedTuple):
     """The change of the flattened weights, the rows of all remembered devices, and the devices of this step.
 
     `heard` and `clipped` name devices as `Upload.device` does. Each clipped device is also among those that were heard.
+    `damping` is the share of the change to take.
     """
 
     change: np.ndarray
     rows: int
     heard: frozenset[str]
     clipped: frozenset[str]
+    damping: float
+
+
+class _NewDifference(NamedTuple):
+    number: int
+    device: str
+    rows: int
+    norm: float
+    statistics_norm: float
+    start_step: int
 
 
 class GatewayMemory(SqliteStoreBase):
-    """The differences of a model with `elements` floats, of which at most `max_bytes` are stored."""
+    """The differences of a model with `elements` floats, of which at most `max_bytes` are stored.
 
-    def __init__(self, path: Path, elements: int, max_bytes: int) -> None:
+    `statistics` are the positions of running means and variances. They have the data's units, and a norm of their own. Their
+    step is the mean of only the new differences, since one from the first rounds can far exceed a settled variance.
+    """
+
+    def __init__(self, path: Path, elements: int, max_bytes: int, statistics: np.ndarray | None = None) -> None:
         self._elements = elements
+        self._statistics = np.empty(0, int) if statistics is None else statistics
         self.difference_bytes = count_difference_bytes(elements)
         self._places = max_bytes // self.difference_bytes
         if self._places < 3:
@@ -101,6 +116,11 @@ class GatewayMemory(SqliteStoreBase):
             path, _SCHEMA, "gateway's memory", "Delete it. The devices fill it again at their next check-ins."
         )
         self._total: np.ndarray | None = None
+        self._census: Census | None = None
+        """The sum of `_census_by_device`, or None until all devices have been counted since the last step."""
+        self._census_by_device: dict[str, Census] = {}
+        self._changed_devices: set[str] = set()
+        """The devices whose entry in `_census_by_device` may be outdated."""
         with self._transaction() as db:
             (length,) = db.execute("SELECT length(data) FROM contents").fetchone() or (self.difference_bytes,)
         if length != self.difference_bytes:
@@ -115,7 +135,7 @@ class GatewayMemory(SqliteStoreBase):
             raise
         except BaseException:
             with self._mutex:
-                self._total = None
+                self._total = self._census = None
             raise
 
     # The line of models
@@ -130,7 +150,7 @@ class GatewayMemory(SqliteStoreBase):
         with self._transaction(flush=True) as db:
             db.execute("DELETE FROM differences")
             db.execute("DELETE FROM starts")
-            self._total = None
+            self._total = self._census = None
         with self._mutex:
             self._db.executescript("VACUUM; PRAGMA wal_checkpoint(TRUNCATE);")
 
@@ -147,7 +167,7 @@ class GatewayMemory(SqliteStoreBase):
             raise ValueError("the piece is empty, or ends beyond the difference")
         is_last = at + len(piece) == self.difference_bytes
         with self._transaction(flush=is_last) as db:
-            if db.execute("SELECT 1 FROM starts WHERE id = ?", (upload.start,)).fetchone() is None:
+            if (start := db.execute("SELECT step FROM starts WHERE id = ?", (upload.start,)).fetchone()) is None:
                 raise DeviceRefusal(
                     HTTPStatus.CONFLICT, "The difference is from a model that this gateway does not continue."
                 )
@@ -157,7 +177,10 @@ class GatewayMemory(SqliteStoreBase):
             )
             if complete.rowcount:  # The device has missed the acknowledgment.
                 return self.difference_bytes
-            number, received = self._find_place(db, upload)
+            try:
+                number, received = self._find_place(db, upload)
+            finally:
+                self._changed_devices.add(upload.device)
             if at != received:
                 return received
             with db.blobopen("contents", "data", number) as blob:
@@ -166,7 +189,7 @@ class GatewayMemory(SqliteStoreBase):
             db.execute(
                 "UPDATE differences SET received = ?, time = ? WHERE number = ?", (at + len(piece), time.time(), number)
             )
-            is_valid = not is_last or self._complete(db, number, upload, round_)
+            is_valid = not is_last or self._complete(db, number, upload, start[0], round_)
         if not is_valid:
             raise ValueError("the difference is not finite, or does not have its stated hash")
         return at + len(piece)
@@ -180,10 +203,11 @@ class GatewayMemory(SqliteStoreBase):
         query = "SELECT number, received FROM differences WHERE device = ? AND state = ?"
         if (found := db.execute(query, (upload.device, PARTIAL)).fetchone()) is not None:
             return found[0], found[1]
-        (used,) = db.execute("SELECT count(*) FROM differences").fetchone()
+        self._changed_devices.add(upload.device)
+        used = self._take_census(db).places
         if used >= self._places:
-            query = "SELECT number FROM differences WHERE state != ? ORDER BY time LIMIT ?"
-            oldest = [number for (number,) in db.execute(query, (NEW, used - self._places + 1))]
+            query = f"SELECT number FROM differences WHERE state != {NEW} ORDER BY time LIMIT ?"
+            oldest = [number for (number,) in db.execute(query, (used - self._places + 1,))]
             if len(oldest) <= used - self._places:
                 raise DeviceRefusal(HTTPStatus.SERVICE_UNAVAILABLE, "Its memory is full until the next round.")
             self._delete(db, oldest)
@@ -194,7 +218,7 @@ class GatewayMemory(SqliteStoreBase):
         db.execute("INSERT INTO contents VALUES (?, zeroblob(?))", (number, self.difference_bytes))
         return number, 0
 
-    def _complete(self, db: sqlite3.Connection, number: int, upload: Upload, round_: str) -> bool:
+    def _complete(self, db: sqlite3.Connection, number: int, upload: Upload, start_step: int, round_: str) -> bool:
         """Make a partial difference the device's new one, or delete it and return False if it is invalid."""
         data = self._read_data(db, number)
         try:
@@ -204,14 +228,29 @@ class GatewayMemory(SqliteStoreBase):
         except ValueError:
             self._delete(db, [number])
             return False
-        norm = float(np.sqrt(np.square(difference, dtype=np.float64).sum()))
+        statistics_norm = _measure_norm(difference[self._statistics])
+        difference[self._statistics] = 0
         query = "SELECT 1 FROM differences WHERE device = ? AND state = ? AND sequence = ?"
         has_moved_here = upload.sequence and not db.execute(query, (upload.device, APPLIED, upload.sequence)).fetchone()
-        query = "DELETE FROM differences WHERE device = ? AND state = ? RETURNING uploads"
-        uploads = 1 + sum(count for (count,) in db.execute(query, (upload.device, NEW)).fetchall())
+        arrival = round_ if has_moved_here else None
+        # A device that keeps replacing its new difference must not postpone it.
+        query = "DELETE FROM differences WHERE device = ? AND state = ? RETURNING uploads, time, sequence, arrival"
+        replaced = db.execute(query, (upload.device, NEW)).fetchall()
+        uploads, waiting_since, sequence, first_arrival = replaced[0] if replaced else (0, time.time(), None, None)
         db.execute(
-            "UPDATE differences SET state = ?, norm = ?, sequence = ?, arrival = ?, uploads = ? WHERE number = ?",
-            (NEW, norm, upload.sequence, round_ if has_moved_here else None, uploads, number),
+            "UPDATE differences SET state = ?, norm = ?, statistics_norm = ?, sequence = ?, arrival = ?, uploads = ?, "
+            "time = ?, step = ? WHERE number = ?",
+            (
+                NEW,
+                _measure_norm(difference),
+                statistics_norm,
+                upload.sequence,
+                first_arrival if sequence == upload.sequence else arrival,
+                uploads + 1,
+                waiting_since,
+                start_step,
+                number,
+            ),
         )
         return True
 
@@ -240,36 +279,46 @@ class GatewayMemory(SqliteStoreBase):
             query = "SELECT rows * factor FROM differences WHERE number = ? AND state = ?"
             if self._total is not None and (applied := db.execute(query, (number, APPLIED)).fetchone()):
                 self._total -= self._read(db, number, applied[0])
-            db.execute("DELETE FROM differences WHERE number = ?", (number,))
+            deleted = db.execute("DELETE FROM differences WHERE number = ? RETURNING device", (number,))
+            self._changed_devices.update(device for (device,) in deleted)
 
     # Steps
 
     def count_rows(self) -> int:
         with self._transaction() as db:
-            query = (
-                "SELECT total(rows) FROM (SELECT max(rows) AS rows FROM differences WHERE state != ? GROUP BY device)"
-            )
-            return int(db.execute(query, (PARTIAL,)).fetchone()[0])
+            return self._take_census(db).rows
 
     def has_enough_news(self) -> bool:
-        """Return whether ten devices have reported, or half of a smaller fleet, or one has waited for an hour."""
+        """Return whether a step is due, or the new differences cannot wait any longer."""
         with self._transaction() as db:
-            query = "SELECT count(*), total(uploads), min(time) FROM differences WHERE state = ?"
-            new, uploads, oldest = db.execute(query, (NEW,)).fetchone()
-            (known,) = db.execute(
-                "SELECT count(DISTINCT device) FROM differences WHERE state != ?", (PARTIAL,)
-            ).fetchone()
-        if not new:
+            census = self._take_census(db)
+            (oldest,) = db.execute("SELECT min(time) FROM differences WHERE state = ?", (NEW,)).fetchone()
+        if not census.new:
             return False
-        if new >= self._places - 1 or time.time() - oldest > MAX_WAIT_SECONDS:
-            return True
-        if known < MIN_DEVICES:  # More devices may be about to check in for the first time, unless these have returned.
-            return bool(uploads >= MIN_DEVICES)
-        return bool(new >= min(ENOUGH_DEVICES, max(MIN_DEVICES, known / 2)))
+        return is_step_due(census) or census.new >= self._places - 1 or time.time() - oldest > MAX_WAIT_SECONDS
+
+    def _take_census(self, db: sqlite3.Connection) -> Census:
+        """Count the devices that have changed, or all of them after a step."""
+        query = "SELECT device, state, rows, uploads, (SELECT count FROM steps) - step FROM differences"
+        if self._census is None:
+            self._census_by_device = _count_by_device(db.execute(query))
+            self._census = Census(*map(sum, zip(*self._census_by_device.values(), strict=True)))
+            self._changed_devices.clear()
+        while self._changed_devices:
+            device = self._changed_devices.pop()
+            before = self._census_by_device.get(device, Census())
+            after = _count_by_device(db.execute(f"{query} WHERE device = ?", (device,))).get(device, Census())
+            self._census_by_device[device] = after
+            self._census = Census(
+                *(total - old + new for total, old, new in zip(self._census, before, after, strict=True))
+            )
+        return self._census
 
     def take_step(self, round_: str) -> Step:
         """Apply the new differences. One that has moved here in `round_` waits, as its old gateway may still count it."""
         with self._transaction(flush=True) as db:
+            census = self._take_census(db)
+            self._census = None
             (step,) = db.execute("UPDATE steps SET count = count + 1 RETURNING count").fetchall()[0]
             db.execute("DELETE FROM starts WHERE step < ?", (step - MAX_AGE,))
             expired = db.execute(
@@ -278,32 +327,47 @@ class GatewayMemory(SqliteStoreBase):
             self._delete(db, [number for (number,) in expired])
             before = self._sum_applied(db).copy()
             (earlier_rows,) = db.execute("SELECT total(rows) FROM differences WHERE state = ?", (APPLIED,)).fetchone()
-            query = "SELECT number, device, rows, norm FROM differences WHERE state = ? AND arrival IS NOT ?"
-            news = db.execute(query, (NEW, round_)).fetchall()
-            limit = self._choose_limit(db)
-            for number, device, rows, norm in news:
-                self._apply(db, number, device, rows, limit / norm if norm > limit else 1.0, step)
+            query = (
+                "SELECT number, device, rows, norm, statistics_norm, step FROM differences "
+                "WHERE state = ? AND arrival IS NOT ?"
+            )
+            news = [_NewDifference(*line) for line in db.execute(query, (NEW, round_))]
+            limit, statistics_limit = self._choose_limit(db, "norm"), self._choose_limit(db, "statistics_norm")
+            clipped = set()
+            new_statistics = np.zeros(self._statistics.size)
+            for new in news:
+                factor = min(_choose_factor(new.norm, limit), _choose_factor(new.statistics_norm, statistics_limit))
+                weighted = self._apply(db, new.number, new.device, new.rows, factor, step)
+                new_statistics += weighted[self._statistics]
+                if factor < 1:
+                    clipped.add(new.device)
             (all_rows,) = db.execute("SELECT total(rows) FROM differences WHERE state = ?", (APPLIED,)).fetchone()
-            new_rows = sum(rows for _, _, rows, _ in news)
+            new_rows = sum(new.rows for new in news)
             change = before / max(1, earlier_rows) + (self._sum_applied(db) - before) / max(1, new_rows)
-        heard = frozenset(device for _, device, _, _ in news)
-        clipped = frozenset(device for _, device, _, norm in news if norm > limit)
-        return Step(change.astype(np.float32), int(all_rows), heard, clipped)
+        change[self._statistics] = new_statistics / max(1, new_rows)
+        heard = frozenset(new.device for new in news)
+        damping = choose_damping(census, [step - 1 - new.start_step for new in news])
+        return Step(change.astype(np.float32), int(all_rows), heard, frozenset(clipped), damping)
 
-    def _choose_limit(self, db: sqlite3.Connection) -> float:
+    def _choose_limit(self, db: sqlite3.Connection, column: str) -> float:
         """The lower median keeps one broken device of two from setting the limit."""
-        query = "SELECT norm, min(state) FROM differences WHERE state != ? AND norm > 0 GROUP BY device"
+        query = f"SELECT {column}, min(state) FROM differences WHERE state != ? AND {column} > 0 GROUP BY device"
         norms: list[float] = [norm for norm, _ in db.execute(query, (PARTIAL,))]
         return CLIP_FACTOR * median_low(norms or [0.0])
 
-    def _apply(self, db: sqlite3.Connection, number: int, device: str, rows: int, factor: float, step: int) -> None:
+    def _apply(
+        self, db: sqlite3.Connection, number: int, device: str, rows: int, factor: float, step: int
+    ) -> np.ndarray:
+        """Replace a device's applied difference by its new one, and return that with its weight."""
         earlier = db.execute("SELECT number FROM differences WHERE device = ? AND state = ?", (device, APPLIED))
         self._delete(db, [each for (each,) in earlier])
         total = self._sum_applied(db)
-        total += self._read(db, number, rows * factor)
+        weighted = self._read(db, number, rows * factor)
+        total += weighted
         db.execute(
             "UPDATE differences SET state = ?, factor = ?, step = ? WHERE number = ?", (APPLIED, factor, step, number)
         )
+        return weighted
 
     def _sum_applied(self, db: sqlite3.Connection) -> np.ndarray:
         if self._total is None:
@@ -324,3 +388,24 @@ class GatewayMemory(SqliteStoreBase):
     def _read_data(db: sqlite3.Connection, number: int) -> bytes:
         data: bytes = db.execute("SELECT data FROM contents WHERE number = ?", (number,)).fetchone()[0]
         return data
+
+
+def _measure_norm(values: np.ndarray) -> float:
+    return float(np.sqrt(np.square(values, dtype=np.float64).sum()))
+
+
+def _choose_factor(norm: float, limit: float) -> float:
+    return limit / norm if norm > limit else 1.0
+
+
+def _count_by_device(lines: Iterable[tuple[str, int, int, int, int]]) -> dict[str, Census]:
+    """Count differences, each of which is given by its device, state, rows, uploads and age in steps."""
+    counts: dict[str, Census] = {}
+    for device, state, rows, uploads, age in lines:
+        own = counts.get(device, Census())
+        if state == NEW:
+            own = own._replace(devices=1, rows=rows, new=1, uploads=uploads, late=int(age > 0), silent=0)
+        elif state == APPLIED and not own.new:
+            own = own._replace(devices=1, rows=rows, silent=int(age >= RECENT_STEPS))
+        counts[device] = own._replace(places=own.places + 1)
+    return counts
