@@ -155,7 +155,7 @@ def test_the_example_nodes_learner_runs_by_command_with_the_oldest_dependencies(
 def test_pip_installs_from_the_source(source, founder, tmp_path):
     done(find_python(PYTHON_VERSIONS[1]), "-m", "venv", "environment", folder=tmp_path)
     programs = tmp_path / "environment/bin"
-    url = f"git+{CHECKOUT.as_uri()}#subdirectory=device" if source == "git" else (CHECKOUT / "device").as_uri()
+    url = f"git+file://localhost{CHECKOUT}#subdirectory=device" if source == "git" else (CHECKOUT / "device").as_uri()
     unpinned = "env", "-u", "PIP_CONSTRAINT"  # The pins are for the tests' Python.
     done(*unpinned, programs / "pip", "install", "--no-compile", f"swarmp2p-device @ {url}", folder=tmp_path)
     check_in(programs, founder, tmp_path)
