@@ -160,7 +160,7 @@ class Fleet:
         logits = np.maximum(self._test_x @ first + first_bias, 0) @ second + second_bias
         is_right = logits.argmax(2) == self._test_y
         lowest = min(is_right[:, rows].mean(1).min() for rows in (self._is_of_first_shift, ~self._is_of_first_shift))
-        return 100 * is_right.mean(), 100 * lowest
+        return 100 * float(is_right.mean()), 100 * float(lowest)
 
 
 def train_pooled(fleet: Fleet) -> np.ndarray:

@@ -333,7 +333,7 @@ class GatewayMemory(SqliteStoreBase):
             )
             news = [_NewDifference(*line) for line in db.execute(query, (NEW, round_))]
             limit, statistics_limit = self._choose_limit(db, "norm"), self._choose_limit(db, "statistics_norm")
-            clipped = set()
+            clipped: set[str] = set()
             new_statistics = np.zeros(self._statistics.size)
             for new in news:
                 factor = min(_choose_factor(new.norm, limit), _choose_factor(new.statistics_norm, statistics_limit))
