@@ -57,6 +57,9 @@ bench-chain: $(VENV) ## Measure many members or rounds on the embedded chain, e.
 bench-validators: $(VENV) $(VALIDATOR) ## Measure 1,000 rounds and ten idle minutes on four validators (has bounds)
 	$(BIN)/python -m benchmarks.speed.validators $(ARGS)
 
+bench-gateways: $(VENV) ## Measure three gateways with 1,000 and 10,000 light devices, or e.g. ARGS="12 --kb 50000" (has bounds)
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.speed.gateways $(ARGS)
+
 bench-devices: $(VENV) ## Measure five devices with a round every five minutes, in about 24 minutes; needs root (has bounds)
 	$(BIN)/python -m interop.acceptance.embedding.device_costs $(ARGS)
 
