@@ -6,6 +6,7 @@ A device stays with one gateway, which remembers its latest difference. Whenever
 
 import hashlib
 import os
+import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from http import HTTPStatus
@@ -20,6 +21,9 @@ from swarmp2p.device.protocol import PASS_ROUTE, UPLOAD_PIECE_BYTES, UPLOAD_ROUT
 from swarmp2p.device.tls import create_client_context
 
 ResultT = TypeVar("ResultT")
+
+MIN_PIECE_BYTES = 32 * 1024
+PIECE_SECONDS = 4.0
 
 
 class DeviceClient:
@@ -173,10 +177,12 @@ class DeviceClient:
 
     def _upload(self, connection: Connection, upload: Message) -> None:
         head = {**upload.head, "sequence": self._move_to(connection.server)}
-        at = 0
+        at, size = 0, MIN_PIECE_BYTES
         while at < len(upload.payload):
-            piece = upload.payload[at : at + UPLOAD_PIECE_BYTES]
+            piece = upload.payload[at : at + min(size, UPLOAD_PIECE_BYTES)]
+            started_at = time.monotonic()
             wanted = self._ask(connection, UPLOAD_ROUTE, {**head, "at": at}, piece).get("at", int)
+            size = _choose_piece_size(len(piece), time.monotonic() - started_at)
             if wanted <= at:
                 raise ConnectionError("the gateway has discarded the upload's first part")
             at = wanted
@@ -188,6 +194,11 @@ class DeviceClient:
             own = Message({"sequence": 0 if own is None else own.get("sequence", int) + 1}, gateway.key)
             self._home.save("gateway", own)
         return own.get("sequence", int)
+
+
+def _choose_piece_size(last_size: int, seconds: float) -> int:
+    """Return the size of the piece after one that took `seconds`. A gateway ends a request after 20 seconds."""
+    return max(MIN_PIECE_BYTES, int(last_size * PIECE_SECONDS / max(seconds, PIECE_SECONDS / 4)))
 
 
 def _parse_relay(text: object) -> RelayPass:

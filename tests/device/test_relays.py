@@ -34,6 +34,11 @@ def test_a_device_derives_the_same_address_as_a_member(seed):
     assert address_of(key.public) == key.address
 
 
+@pytest.mark.parametrize(("seconds", "expected"), [(0, 400_000), (2, 200_000), (8, 50_000), (19, 32_768)])
+def test_the_pieces_of_an_upload_follow_the_speed_of_its_route(seconds, expected):
+    assert client_module._choose_piece_size(100_000, seconds) == expected
+
+
 @pytest.fixture
 def relay(tmp_path):
     started, stop = Future(), Event()
