@@ -10,6 +10,11 @@ from swarmp2p import BlockingSwarmPeer, Gateway
 TRUTH = np.array([3.0, -2.0, 0.5, 10.0], np.float32)
 
 
+def expected_step(memory, news, fresh):
+    """Return a gateway's step, given the mean remembered difference, and the new differences' mean change and mean."""
+    return 0.97 * (memory + news) + 0.03 * fresh
+
+
 def initial_model(size=TRUTH.size):
     return {"w": np.zeros(size, np.float32), "count": np.zeros(1, np.int64)}
 

@@ -31,7 +31,7 @@ from swarmp2p.device.tls import create_client_context
 from swarmp2p.peer.devices import downloads
 from swarmp2p.peer.devices.passes import DevicePass, DeviceTicket, DeviceTickets, sign_pass
 from swarmp2p.peer.files import release_files
-from tests.device.support import TRUTH, ObservedGateway, Regression, Shift, found_gateway
+from tests.device.support import TRUTH, ObservedGateway, Regression, Shift, expected_step, found_gateway
 
 pytestmark = pytest.mark.integration
 
@@ -114,7 +114,7 @@ def test_running_statistics_get_the_plain_mean_of_a_round(tmp_path, stack):
     fleet.train_round(dict.fromkeys("abc", learner))
     fleet.train_round(dict.fromkeys("def", learner))
     model = fleet.check_in("a", learner).load_weights()
-    assert model["w"] == pytest.approx(1 + 0.5 + 2)
+    assert model["w"] == pytest.approx(1 + expected_step(memory=1, news=1, fresh=1))
     assert model["norm.running_var"] == pytest.approx(1 + 1 + 1)
 
 
@@ -126,9 +126,8 @@ def test_a_revocation_and_a_rollback_reach_the_memory(fleet):
     assert fleet.founder.revoke("c").state == "done"
     with pytest.raises(InvitationRefused, match="has revoked c"):
         check_in(home=fleet.folder / "c", learner=Shift(1))
-    momentum, memory, news = 0.75, 1, 2 / 3
     second = fleet.train_round({"a": Shift(1), "b": Shift(1), "d": Shift(2)})
-    assert second == pytest.approx(first + momentum + memory + news)
+    assert second == pytest.approx(first + expected_step(memory=1, news=2 / 3, fresh=4 / 3))
     fleet.check_in("e", Shift(2))
     fleet.founder.roll_back("v1")
     assert fleet.gateway.next_model() == pytest.approx(first)

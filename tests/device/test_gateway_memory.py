@@ -12,6 +12,7 @@ from swarmp2p.apps.gateway.memory import GatewayMemory, Upload
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.device.differences import count_difference_bytes, decode_difference, encode_difference
 from swarmp2p.device.protocol import DeviceRefusal
+from tests.device.support import expected_step
 
 SIZE = 300
 BYTES = count_difference_bytes(SIZE)
@@ -64,7 +65,7 @@ def test_sleeping_devices_keep_their_pull(memory):
     assert step(memory) == 1.25
     assert step(memory) == 1.25
     leave(memory, "night", 1.5, rows=10)
-    assert step(memory) == 1.25 + (1.5 - 2)
+    assert step(memory) == expected_step(memory=1.25, news=1.5 - 2, fresh=1.5)
     assert step(memory) == 1.125
 
 
@@ -97,7 +98,7 @@ def test_an_upload_resumes_and_everything_survives_a_restart(tmp_path):
     with closing(open_memory(tmp_path)) as memory:
         assert memory.receive(upload, 0, data[:50], "2") == 100
         assert memory.receive(upload, 100, data[100:], "2") == BYTES
-        assert step(memory, "2") == 2 + 3.5
+        assert step(memory, "2") == expected_step(memory=2, news=3.5, fresh=3.5)
 
 
 @pytest.mark.parametrize(
@@ -138,7 +139,7 @@ def test_revoked_and_long_silent_devices_are_forgotten(memory, monkeypatch):
     assert step(memory) == 2
     memory.forget(revoked={"revoked"})
     leave(memory, "active", 4)
-    assert step(memory) == 2.5 + 1
+    assert step(memory) == expected_step(memory=2.5, news=1, fresh=4)
     assert step(memory) == 3
     assert step(memory) == 4
 
@@ -259,7 +260,7 @@ def test_running_statistics_follow_only_the_new_differences():
     start_round(memory)
     leave(memory, "b", 1, rows=30)
     leave(memory, "c", 2, rows=10)
-    assert memory.take_step("2").change[:2] == pytest.approx([1.25, -1 + 1.25])
+    assert memory.take_step("2").change[:2] == pytest.approx([1.25, expected_step(memory=-1, news=1.25, fresh=1.25)])
 
 
 def test_the_running_counts_equal_those_after_a_restart(tmp_path):

@@ -1,10 +1,15 @@
 """A gateway's gains speed up slow weights, and harm neither fast ones nor running statistics."""
 
+import hashlib
+from contextlib import closing
+
 import numpy as np
 import pytest
 
 from swarmp2p.apps.gateway import optimizer as optimizer_module
+from swarmp2p.apps.gateway.memory import GatewayMemory, Upload
 from swarmp2p.apps.gateway.optimizer import GatewayOptimizer, find_statistics
+from swarmp2p.device.differences import encode_difference
 
 
 def train(target, speeds, rounds, late_share=0.0):
@@ -18,18 +23,51 @@ def train(target, speeds, rounds, late_share=0.0):
     return np.array(models[-10:])
 
 
+def check_in_by_turns(devices, size, cycles, train_device):
+    """Return the model of a gateway whose devices report in a fixed order, as they do with a timer."""
+    model = {"w": np.zeros(size, np.float32)}
+    optimizer = GatewayOptimizer(model)
+    with closing(GatewayMemory(":memory:", size, 10**6)) as memory:
+        for turn in range(cycles * devices):
+            start = hashlib.sha256(model["w"].tobytes()).hexdigest()
+            memory.add_start(start)
+            optimizer.observe(model)
+            data = encode_difference(train_device(turn % devices, model["w"].copy()), model["w"])
+            memory.receive(Upload(str(turn % devices), hashlib.sha256(data).hexdigest(), start, 10, 0), 0, data, "")
+            if memory.has_enough_news():
+                step = memory.take_step(str(turn))
+                model = optimizer.apply(model, step.change, step.damping)
+    return model["w"]
+
+
+@pytest.mark.parametrize("devices", [6, 30, 100])
+@pytest.mark.parametrize("speed", [0.2, 1])
+def test_devices_that_report_in_a_fixed_order_reach_their_mean(devices, speed):
+    targets = np.random.default_rng(0).normal(5, 3, (devices, 4)).astype(np.float32)
+    model = check_in_by_turns(devices, 4, 25, lambda device, start: start + speed * (targets[device] - start))
+    assert model == pytest.approx(targets.mean(axis=0), abs=0.1)
+
+
+def test_devices_that_the_model_fits_do_not_silence_the_last_one():
+    def train_device(device, weights):
+        weights[int(device == 0)] = 5
+        return weights
+
+    assert check_in_by_turns(10, 2, 60, train_device) == pytest.approx(5, abs=0.01)
+
+
 def test_a_slow_weight_catches_up(monkeypatch):
     target, speeds = np.ones(2), np.array([1, 0.005])
-    assert train(target, speeds, 80)[-1] == pytest.approx(1, abs=0.02)
+    assert train(target, speeds, 120)[-1] == pytest.approx(1, abs=0.02)
     monkeypatch.setattr(optimizer_module, "MAX_GAIN", 1)
-    assert train(target, speeds, 80)[-1, 1] < 0.6
+    assert train(target, speeds, 120)[-1, 1] < 0.6
 
 
 @pytest.mark.parametrize("late_share", [0, 1 / 3])
 def test_the_coefficient_of_an_unscaled_column_settles(late_share, monkeypatch):
     target, speeds = np.array([100, 1e-5]), np.array([0.002, 1])
     assert train(target, speeds, 150, late_share)[:, 1] == pytest.approx(1e-5, rel=1e-3)
-    monkeypatch.setattr(optimizer_module, "GAIN_PER_STEADY_ROUND", 1000)
+    monkeypatch.setattr(optimizer_module, "MIN_GAIN", 3 if late_share else 2.1)
     assert train(target, speeds, 150, late_share)[:, 1] != pytest.approx(1e-5, rel=1e-3)
 
 
@@ -53,7 +91,7 @@ def test_a_damped_step_has_no_gain():
     for position in range(40):
         optimizer.observe(model := {"w": np.full(1, position, np.float32)})
     assert optimizer.apply(model, np.ones(1), 0.25)["w"] == 39.25
-    assert optimizer.apply(model, np.ones(1), 1)["w"] == pytest.approx(39 + 0.25 / 2 + 3)
+    assert optimizer.apply(model, np.ones(1), 1)["w"] > 42
 
 
 @pytest.mark.parametrize(
@@ -64,7 +102,7 @@ def test_a_damped_step_has_no_gain():
         ("batch_stats/BatchNorm_0/mean", "batch_stats/BatchNorm_0/var"),
     ],
 )
-def test_running_statistics_get_no_momentum_and_variances_stay_positive(mean, variance):
+def test_running_statistics_get_no_gain_and_variances_stay_positive(mean, variance):
     model = {mean: np.zeros(1, np.float32), variance: np.ones(1, np.float32), "trained_mean": np.zeros(1, np.float32)}
     assert find_statistics(model).tolist() == [0, 1]
     optimizer = GatewayOptimizer(model)

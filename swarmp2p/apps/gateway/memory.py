@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from swarmp2p.apps.gateway.pace import MAX_WAIT_SECONDS, RECENT_STEPS, Census, choose_damping, is_step_due
+from swarmp2p.apps.gateway.pace import MAX_WAIT_SECONDS, MIN_DEVICES, RECENT_STEPS, Census, choose_damping, is_step_due
 from swarmp2p.common.files import SqliteStoreBase
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.device.differences import count_difference_bytes, decode_difference
@@ -35,6 +35,13 @@ from swarmp2p.device.protocol import DeviceRefusal
 
 CLIP_FACTOR = 3.0
 """The longest difference that counts in full, as a multiple of the median among the devices."""
+MIN_LIMIT_SHARE = 0.03
+"""The share of its highest value that the limit keeps. Devices that the model fits must not silence the others."""
+FRESH_SHARE = 0.03
+"""The share of a step that is the plain mean of the new differences, as in FedStale (Rodio and Neglia, 2024).
+
+A device that reports at fixed intervals cannot see an oscillation with that period, so the memory alone would not damp it.
+"""
 MAX_AGE = 200
 """The number of steps after which a silent device is forgotten, and a model is too old to have trained from."""
 PARTIAL, NEW, APPLIED = range(3)
@@ -52,6 +59,7 @@ CREATE INDEX IF NOT EXISTS differences_by_age ON differences (state, time);
 CREATE INDEX IF NOT EXISTS replaceable_differences ON differences (time) WHERE state != {NEW};
 CREATE TABLE IF NOT EXISTS contents (number INTEGER PRIMARY KEY REFERENCES differences ON DELETE CASCADE, data BLOB NOT NULL);
 CREATE TABLE IF NOT EXISTS starts (id TEXT PRIMARY KEY, step INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS limits (norm TEXT PRIMARY KEY, highest REAL NOT NULL);
 CREATE TABLE IF NOT EXISTS steps (count INTEGER NOT NULL);
 INSERT INTO steps SELECT 0 WHERE NOT EXISTS (SELECT * FROM steps);
 """
@@ -150,6 +158,7 @@ class GatewayMemory(SqliteStoreBase):
         with self._transaction(flush=True) as db:
             db.execute("DELETE FROM differences")
             db.execute("DELETE FROM starts")
+            db.execute("DELETE FROM limits")
             self._total = self._census = None
         with self._mutex:
             self._db.executescript("VACUUM; PRAGMA wal_checkpoint(TRUNCATE);")
@@ -334,17 +343,19 @@ class GatewayMemory(SqliteStoreBase):
             news = [_NewDifference(*line) for line in db.execute(query, (NEW, round_))]
             limit, statistics_limit = self._choose_limit(db, "norm"), self._choose_limit(db, "statistics_norm")
             clipped: set[str] = set()
-            new_statistics = np.zeros(self._statistics.size)
+            fresh = np.zeros(self._elements)
             for new in news:
                 factor = min(_choose_factor(new.norm, limit), _choose_factor(new.statistics_norm, statistics_limit))
-                weighted = self._apply(db, new.number, new.device, new.rows, factor, step)
-                new_statistics += weighted[self._statistics]
+                fresh += self._apply(db, new.number, new.device, new.rows, factor, step)
                 if factor < 1:
                     clipped.add(new.device)
             (all_rows,) = db.execute("SELECT total(rows) FROM differences WHERE state = ?", (APPLIED,)).fetchone()
             new_rows = sum(new.rows for new in news)
             change = before / max(1, earlier_rows) + (self._sum_applied(db) - before) / max(1, new_rows)
-        change[self._statistics] = new_statistics / max(1, new_rows)
+        if news:
+            fresh /= new_rows
+            change += FRESH_SHARE * (fresh - change)
+        change[self._statistics] = fresh[self._statistics]
         heard = frozenset(new.device for new in news)
         damping = choose_damping(census, [step - 1 - new.start_step for new in news])
         return Step(change.astype(np.float32), int(all_rows), heard, frozenset(clipped), damping)
@@ -353,7 +364,12 @@ class GatewayMemory(SqliteStoreBase):
         """The lower median keeps one broken device of two from setting the limit."""
         query = f"SELECT {column}, min(state) FROM differences WHERE state != ? AND {column} > 0 GROUP BY device"
         norms: list[float] = [norm for norm, _ in db.execute(query, (PARTIAL,))]
-        return CLIP_FACTOR * median_low(norms or [0.0])
+        limit = CLIP_FACTOR * median_low(norms or [0.0])
+        query = (
+            "INSERT INTO limits VALUES (?1, ?2) ON CONFLICT DO UPDATE SET highest = max(highest, ?2) RETURNING highest"
+        )
+        highest: float = db.execute(query, (column, limit if len(norms) >= MIN_DEVICES else 0)).fetchall()[0][0]
+        return max(limit, MIN_LIMIT_SHARE * highest)
 
     def _apply(
         self, db: sqlite3.Connection, number: int, device: str, rows: int, factor: float, step: int

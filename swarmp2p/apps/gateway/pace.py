@@ -70,7 +70,7 @@ def is_step_due(census: Census) -> bool:
 def choose_damping(census: Census, delays: Sequence[int]) -> float:
     """Return the share of a step to take, given the number of steps by which each of its new differences is late.
 
-    With momentum, a full step would oscillate ever more widely if most differences were only one step late.
+    A full step would oscillate if most differences were late.
     """
     if not delays:  # Another gateway has started the round, and this one's devices must keep their pull against it.
         return 1.0
