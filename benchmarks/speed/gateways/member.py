@@ -44,11 +44,8 @@ def main(home: str, elements: str, ticket: str = "") -> None:
         for line in sys.stdin:
             first, end = json.loads(line)
             report(event="counted", rows=gateway.count_remembered_rows())
-            report(
-                event="issued",
-                first=first,
-                tickets=[peer.device_ticket(f"device-{number}") for number in range(first, end)],
-            )
+            tickets = [peer.device_ticket(f"device-{number}") for number in range(first, end)]
+            report(event="issued", end=end, tickets=tickets)
 
 
 if __name__ == "__main__":
