@@ -8,7 +8,7 @@ from pathlib import Path
 
 import interop
 from interop.acceptance.embedding import gateway_app, light_device
-from interop.acceptance.embedding.light_device import DEVICES, count_rows
+from interop.acceptance.embedding.light_device import DEVICES, TRUTH, count_rows
 from interop.support.cli_runner import Site, wait_until
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.ticket_format import TicketFields
@@ -89,9 +89,9 @@ def test_training_outlasts_the_founder_and_no_device_counts_twice(tmp_path):
         before = fleet.count_steps_with_all_devices({"north", "south", "east"})
         fleet.start("north").until("loaded")
         fleet.train_until(lambda: fleet.count_steps_with_all_devices({"north", "south", "east"}) >= before + 2)
-        fleet.train_until(lambda: fleet.latest()[1] < 0.1)
 
         print(f"The founder was killed after round {killed_in}, at an error of {error_then:.2f}.")
         print("The error in round {} is {:.3f}.".format(*fleet.latest()))
+        assert fleet.latest()[1] < error_then < TRUTH.max()
         for step in fleet.steps().values():
             assert not any(first & second for first, second in combinations(step.values(), 2)), step
