@@ -19,6 +19,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
+from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.network.interface import PREFIX, ProtocolRefusedError, Stream, StreamHandler
@@ -320,6 +321,11 @@ class Swarm:
         return self._peer.site.roster.current.revoked_tickets
 
     # Rounds
+
+    @property
+    def has_round_begun(self) -> bool:
+        """Whether any member has an update for the current round. It may be holding that back until others have theirs."""
+        return bool(ready_members(self.view, self._peer.store))
 
     def check_steps(self, check: Callable[[str], object]) -> None:
         """Call a function just before each step of a round takes effect, so that it can refuse the step.

@@ -164,7 +164,7 @@ def test_transfers_resume_and_an_acknowledged_upload_survives_a_restart(tmp_path
 
 
 def test_a_device_moves_to_another_gateway_and_counts_once(tmp_path, stack):
-    fleet = open_fleet(tmp_path, stack, members=2)
+    fleet = open_fleet(tmp_path, stack, members=2, grace=600)  # The gateway without news must not be waited out.
     second = ObservedGateway()
     ticket = fleet.founder.ticket("second")
     stack.enter_context(BlockingSwarmPeer.join(ticket, home=tmp_path / "second", learner=second, listen="127.0.0.1:0"))

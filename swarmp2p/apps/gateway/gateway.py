@@ -101,8 +101,8 @@ class Gateway:
             return 0
         if self._stepped_rows is not None:
             return max(1, self._stepped_rows)
-        # A merge needs several updates, so a gateway without news takes part once another one has submitted.
-        takes_part = self._swarm.view.count > 0 or self._memory.has_enough_news()
+        # A merge needs several updates, so a gateway without news takes part once another one has its update.
+        takes_part = self._swarm.has_round_begun or self._memory.has_enough_news()
         return max(1, self._memory.count_rows()) if takes_part else 0
 
     def train(self, interval: int) -> None:
