@@ -29,6 +29,7 @@ from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.invalid_hostnames import InvalidHostnameResolver
 from swarmp2p.common.liveness import mark_running
 from swarmp2p.common.loopback_only import refuse_remote_connections
+from swarmp2p.common.ticket_format import TicketFields, read_ticket_file
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.common.user_code import call_user_code, load_learner
 from swarmp2p.core.errors import (
@@ -239,6 +240,8 @@ def run_command(
         if is_light(kwargs["ticket"], expand_user(home), manifest):
             sys.exit(_run_light_device(learner, expand_user(home), kwargs))
         if kwargs.pop("once"):
+            if kwargs["ticket"] is not None:  # If the file is damaged or missing, that is the cause.
+                TicketFields.read(read_ticket_file(kwargs["ticket"]))
             raise click.UsageError("--once needs the --ticket of a light device, because a peer must stay online.")
         with mark_running(expand_user(home)):
             _run_learner_or_script(manifest, learner, home, alone, unconfined, patience, kwargs)

@@ -31,9 +31,10 @@ class DeviceHome:
             identity = Message({"ticket": str(ticket)}, generate_secret())
             self.save("identity", identity)
         stored = TicketFields.read(identity.get("ticket", str))
-        if ticket is not None and (ticket.secret, ticket.inviter) != (stored.secret, stored.inviter):
+        is_other = ticket is not None and (ticket.secret, ticket.inviter) != (stored.secret, stored.inviter)
+        if is_other and self.load("pass") is not None:
             raise ConfigError(f"{self.path} belongs to another ticket.", "Use a new home directory for each ticket.")
-        if ticket not in (None, stored):  # The founder has issued it again, with other addresses or relays.
+        if ticket not in (None, stored):  # It replaces a refused one, or has other addresses or relays.
             self.save("identity", Message({"ticket": str(ticket)}, identity.payload))
         return ticket or stored, identity.payload
 

@@ -114,7 +114,7 @@ def test_running_statistics_get_the_plain_mean_of_a_round(tmp_path, stack):
     fleet.train_round(dict.fromkeys("abc", learner))
     fleet.train_round(dict.fromkeys("def", learner))
     model = fleet.check_in("a", learner).load_weights()
-    assert model["w"] == pytest.approx(1 + expected_step(memory=1, news=1, fresh=1))
+    assert model["w"] == pytest.approx(1 + expected_step(memory=1, news=0, fresh=1))
     assert model["norm.running_var"] == pytest.approx(1 + 1 + 1)
 
 
@@ -127,7 +127,7 @@ def test_a_revocation_and_a_rollback_reach_the_memory(fleet):
     with pytest.raises(InvitationRefused, match="has revoked c"):
         check_in(home=fleet.folder / "c", learner=Shift(1))
     second = fleet.train_round({"a": Shift(1), "b": Shift(1), "d": Shift(2)})
-    assert second == pytest.approx(first + expected_step(memory=1, news=2 / 3, fresh=4 / 3))
+    assert second == pytest.approx(first + expected_step(memory=1, news=1 / 3, fresh=4 / 3))
     fleet.check_in("e", Shift(2))
     fleet.founder.roll_back("v1")
     assert fleet.gateway.next_model() == pytest.approx(first)
@@ -184,8 +184,22 @@ def test_a_device_moves_to_another_gateway_and_counts_once(tmp_path, stack):
         for change in (2, 3, 4):
             assert fleet.check_in("a", Shift(change)).has_uploaded
         fleet.gateway.next_model(), second.next_model()
+        assert fleet.check_in("a", Shift(5)).has_uploaded
         fleet.gateway.next_model(), second.next_model()
     assert sorted(gateway._memory.count_rows() for gateway in (fleet.gateway, second)) == [0, 20]
+
+
+def test_either_of_two_gateways_can_merge_alone(tmp_path, stack):
+    fleet = open_fleet(tmp_path, stack, members=2, grace=1)
+    second = ObservedGateway()
+    ticket = fleet.founder.ticket("second")
+    with BlockingSwarmPeer.join(ticket, home=tmp_path / "second", learner=second, listen="127.0.0.1:0"):
+        for gateway in (fleet.gateway, second):
+            gateway.next_model()
+        for change in (1, 2, 3):  # The first round needs all members.
+            fleet.check_in("first", Shift(change))
+        before = fleet.gateway.next_model()
+    assert (fleet.train_round({name: Shift(2) for name in "abc"}) > before + 1).all()
 
 
 def test_a_reader_gets_merged_models_and_releases_in_a_swarm_without_gateways(tmp_path, stack):
@@ -227,6 +241,7 @@ def test_mistakes_name_their_cause(idle_fleet, tmp_path):
         check_in(home=tmp_path / "a", learner=object())
     with pytest.raises(InvitationRefused, match="used by another device"):
         check_in(ticket, home=tmp_path / "b")
+    assert check_in(founder.device_ticket("replacement"), home=tmp_path / "b", learner=Shift(0, rows=0)).path.exists()
     with pytest.raises(ConfigError, match="belongs to another ticket"):
         check_in(founder.device_ticket("other"), home=tmp_path / "a")
     with pytest.raises(ConfigError, match="Pass the device's ticket"):

@@ -75,7 +75,28 @@ def test_a_device_counts_once_however_often_it_uploads(memory):
     leave(memory, "b", 2)
     assert step(memory) == 1.5
     leave(memory, "a", 1)
-    assert not memory.take_step("2").heard
+    assert step(memory) == expected_step(memory=1.5, news=0, fresh=1)
+
+
+def test_devices_that_report_for_the_first_time_do_not_repeat_the_last_step(memory):
+    for device in "abc":
+        leave(memory, device, 20)
+    start_round(memory)
+    for device in "def":
+        leave(memory, device, 1)
+    assert step(memory) == 1
+
+
+def test_two_devices_that_train_to_the_same_result_again_start_a_round(memory):
+    for _ in range(2):
+        for device in "ab":
+            leave(memory, device, 1)
+    assert memory.has_enough_news()
+    start_round(memory)
+    for device in "ab":
+        assert not memory.has_enough_news()
+        leave(memory, device, 1)
+    assert memory.has_enough_news()
 
 
 @pytest.mark.parametrize("broken", [-100, 1e37])
@@ -98,7 +119,7 @@ def test_an_upload_resumes_and_everything_survives_a_restart(tmp_path):
     with closing(open_memory(tmp_path)) as memory:
         assert memory.receive(upload, 0, data[:50], "2") == 100
         assert memory.receive(upload, 100, data[100:], "2") == BYTES
-        assert step(memory, "2") == expected_step(memory=2, news=3.5, fresh=3.5)
+        assert step(memory, "2") == expected_step(memory=2, news=3.5 - 2, fresh=3.5)
 
 
 @pytest.mark.parametrize(
@@ -260,7 +281,9 @@ def test_running_statistics_follow_only_the_new_differences():
     start_round(memory)
     leave(memory, "b", 1, rows=30)
     leave(memory, "c", 2, rows=10)
-    assert memory.take_step("2").change[:2] == pytest.approx([1.25, expected_step(memory=-1, news=1.25, fresh=1.25)])
+    assert memory.take_step("2").change[:2] == pytest.approx(
+        [1.25, expected_step(memory=-1, news=1.25 + 1, fresh=1.25)]
+    )
 
 
 def test_the_running_counts_equal_those_after_a_restart(tmp_path):

@@ -25,7 +25,7 @@ def test_a_device_its_founder_and_its_gateway_continue(tmp_path):
         assert tickets.trade(home.ticket.secret, address, 0) == stored
         assert decode_difference(home.load("upload").payload, 4) == pytest.approx(5)
     with closing(GatewayMemory(folder / "gateway.sqlite", 4, 1000)) as memory:
-        assert memory.take_step("next").change == pytest.approx(expected_step(memory=2, news=3, fresh=3))
+        assert memory.take_step("next").change == pytest.approx(expected_step(memory=2, news=3 - 2, fresh=3))
 
 
 def test_the_record_of_check_ins_opens(tmp_path):

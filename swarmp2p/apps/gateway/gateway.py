@@ -162,15 +162,17 @@ class Gateway:
         self._memory.clear()
 
     def default_terms(self, members: int, may_mask: bool) -> dict[str, dict[str, Any]]:
-        """Give a new swarm no end, because devices keep collecting data. `create` calls this.
+        """Give a new swarm no end, and let either of two gateways continue without the other. `create` calls this.
 
         Args:
-            members: Unused here.
+            members: The number of gateways.
             may_mask: Unused here.
 
         Returns:
             A part of a draft.
         """
+        if members == 2:
+            return {"rounds": {"max_rounds": "unlimited", "min_updates": 1}, "members": {"colluders": 0}}
         return {"rounds": {"max_rounds": "unlimited"}}
 
     # The extension

@@ -2,7 +2,7 @@
 
 The step is the mean of all remembered differences, plus the mean change among the devices that have just reported. This is
 FedVARP (Jhunjhunwala et al., 2022). Sleeping devices thereby keep their pull on the model, and a repeated upload replaces
-itself.
+itself. The change of a device that reports for the first time is measured from that mean.
 
 A device has up to three differences: a *partial* one that is arriving, a *new* one, and the one that was last *applied*.
 
@@ -181,10 +181,12 @@ class GatewayMemory(SqliteStoreBase):
                     HTTPStatus.CONFLICT, "The difference is from a model that this gateway does not continue."
                 )
             complete = db.execute(
-                "UPDATE differences SET sequence = max(sequence, ?) WHERE device = ? AND name = ? AND state != ?",
-                (upload.sequence, upload.device, upload.name, PARTIAL),
+                "UPDATE differences SET sequence = max(sequence, ?), uploads = uploads + 1 "
+                "WHERE device = ? AND name = ? AND state = ?",
+                (upload.sequence, upload.device, upload.name, NEW),
             )
-            if complete.rowcount:  # The device has missed the acknowledgment.
+            if complete.rowcount:  # The device has missed the acknowledgment, or has trained to the same result.
+                self._changed_devices.add(upload.device)
                 return self.difference_bytes
             try:
                 number, received = self._find_place(db, upload)
@@ -344,6 +346,8 @@ class GatewayMemory(SqliteStoreBase):
             limit, statistics_limit = self._choose_limit(db, "norm"), self._choose_limit(db, "statistics_norm")
             clipped: set[str] = set()
             fresh = np.zeros(self._elements)
+            query = "SELECT 1 FROM differences WHERE device = ? AND state = ?"
+            first_rows = sum(new.rows for new in news if not db.execute(query, (new.device, APPLIED)).fetchone())
             for new in news:
                 factor = min(_choose_factor(new.norm, limit), _choose_factor(new.statistics_norm, statistics_limit))
                 fresh += self._apply(db, new.number, new.device, new.rows, factor, step)
@@ -351,7 +355,8 @@ class GatewayMemory(SqliteStoreBase):
                     clipped.add(new.device)
             (all_rows,) = db.execute("SELECT total(rows) FROM differences WHERE state = ?", (APPLIED,)).fetchone()
             new_rows = sum(new.rows for new in news)
-            change = before / max(1, earlier_rows) + (self._sum_applied(db) - before) / max(1, new_rows)
+            remembered = before / max(1, earlier_rows)
+            change = remembered + (self._sum_applied(db) - before - first_rows * remembered) / max(1, new_rows)
         if news:
             fresh /= new_rows
             change += FRESH_SHARE * (fresh - change)

@@ -56,15 +56,15 @@ class Census(NamedTuple):
 
 
 def is_step_due(census: Census) -> bool:
+    if census.has_many_silent_devices or 3 * census.late > census.new:
+        return False
     # More devices may be about to check in for the first time, unless these have returned.
     if census.devices < MIN_DEVICES:
-        return census.uploads >= MIN_DEVICES
-    if census.has_many_silent_devices:
-        return False
-    # A small fleet may have no device left that could outnumber the late ones.
+        have_all_returned = census.new == census.devices and census.places == 2 * census.devices
+        return census.uploads >= MIN_DEVICES or have_all_returned
     if census.devices < 2 * ENOUGH_DEVICES:
         return census.new >= max(MIN_DEVICES, census.devices / 2)
-    return census.new >= max(ENOUGH_DEVICES, ENOUGH_SHARE * census.devices) and 3 * census.late <= census.new
+    return census.new >= max(ENOUGH_DEVICES, ENOUGH_SHARE * census.devices)
 
 
 def choose_damping(census: Census, delays: Sequence[int]) -> float:
