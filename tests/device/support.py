@@ -6,6 +6,8 @@ from queue import Queue
 import numpy as np
 
 from swarmp2p import BlockingSwarmPeer, Gateway
+from swarmp2p.device import client
+from swarmp2p.device.connection import Connection
 
 TRUTH = np.array([3.0, -2.0, 0.5, 10.0], np.float32)
 
@@ -64,6 +66,17 @@ class ObservedGateway(Gateway):
 
     def next_model(self):
         return self.models.get(timeout=60)
+
+
+def cut_off(monkeypatch, key):
+    """Keep devices from reaching the member with this public key."""
+
+    def connect(server, *arguments):
+        if server.key == key:
+            raise ConnectionError("it is lost")
+        return Connection(server, *arguments)
+
+    monkeypatch.setattr(client, "Connection", connect)
 
 
 @contextmanager

@@ -8,12 +8,13 @@ from itertools import permutations
 import pytest
 
 from swarmp2p import BlockingSwarmPeer, check_in
+from swarmp2p.common.ticket_format import TicketFields
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.peer.devices.activity import ACTIVITY_FILE, Contact, open_activity, read_contacts
 from swarmp2p.peer.devices.overview import describe_devices, list_devices, summarize_devices
 from swarmp2p.peer.devices.passes import DeviceTicket, DeviceTickets
 from swarmp2p.peer.record.device_reports import parse_report
-from tests.device.support import ObservedGateway, Shift
+from tests.device.support import ObservedGateway, Shift, cut_off
 
 DAY = 86_400
 
@@ -42,7 +43,7 @@ def test_the_founder_sees_what_another_gateway_has_heard_and_clipped(tmp_path, m
         tickets = {name: founder.device_ticket(name) for name in ("a", "b", "broken", "unused")}
         for name in ("a", "b", "broken"):
             check_in(tickets[name], home=tmp_path / name, learner=Shift(0, rows=0))
-        monkeypatch.setattr(first, "_start", None)  # The founder now sends its devices on.
+        cut_off(monkeypatch, TicketFields.read(tickets["a"]).inviter)
         for name, change in {"a": 1, "b": 1, "broken": -100}.items():
             assert check_in(home=tmp_path / name, learner=Shift(change)).has_uploaded
         devices = wait_for_status(founder, lambda status: status.devices and status.devices["clipped"]).devices

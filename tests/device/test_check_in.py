@@ -31,7 +31,7 @@ from swarmp2p.device.tls import create_client_context
 from swarmp2p.peer.devices import downloads
 from swarmp2p.peer.devices.passes import DevicePass, DeviceTicket, DeviceTickets, sign_pass
 from swarmp2p.peer.files import release_files
-from tests.device.support import TRUTH, ObservedGateway, Regression, Shift, expected_step, found_gateway
+from tests.device.support import TRUTH, ObservedGateway, Regression, Shift, cut_off, expected_step, found_gateway
 
 pytestmark = pytest.mark.integration
 
@@ -174,13 +174,8 @@ def test_a_device_moves_to_another_gateway_and_counts_once(tmp_path, stack):
     with closing(DeviceHome(tmp_path / "a", None)) as home:
         own = home.load("gateway").payload
 
-    def connect_unless_own(server, *arguments):
-        if server.key == own:
-            raise ConnectionError("it is lost")
-        return Connection(server, *arguments)
-
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(client_module, "Connection", connect_unless_own)
+        cut_off(patched, own)
         for change in (2, 3, 4):
             assert fleet.check_in("a", Shift(change)).has_uploaded
         fleet.gateway.next_model(), second.next_model()

@@ -16,9 +16,8 @@ from swarmp2p.common.relay_pass import RelayPass
 from swarmp2p.common.ticket_format import TicketFields
 from swarmp2p.device import client as client_module
 from swarmp2p.device.addresses import address_of
-from swarmp2p.device.connection import Connection
 from swarmp2p.peer.relay.standalone_relay import open_standalone_relay
-from tests.device.support import ObservedGateway, Shift, found_gateway
+from tests.device.support import ObservedGateway, Shift, cut_off, found_gateway
 
 
 def behind_firewall(stack):
@@ -74,14 +73,7 @@ def test_devices_train_at_two_gateways_through_a_relay(tmp_path, relay, monkeypa
         with pytest.raises(PeerUnreachable, match=r"the relay at .* has another key"):
             check_in(str(replace(fields, relays=(impostor.to_bytes(),))), home=tmp_path / "wary")
 
-        def connect_unless_founder(server, context, routes):
-            if server.key == fields.inviter:
-                raise ConnectionError("it is lost")
-            connection = Connection(server, context, routes)
-            assert connection.route.relay is not None
-            return connection
-
-        monkeypatch.setattr(client_module, "Connection", connect_unless_founder)
+        cut_off(monkeypatch, fields.inviter)
         for name in tickets:
             assert check_in(home=tmp_path / name, learner=Shift(2)).has_uploaded
         assert first.next_model() == pytest.approx(2, rel=0.02)
