@@ -132,3 +132,14 @@ def test_an_analysis_cannot_send_a_sum_that_the_gate_has_not_judged(is_declared)
     learners[0]._format.analyses["regression"].local_sums = lambda *_: {"counts": half if is_declared else np.ones(3)}
     with pytest.raises(UncheckedArrayError, match="'counts'"):
         play_after_gate(learners, 1)
+
+
+def test_a_refusal_names_the_horizon_if_a_few_events_lie_beyond_it(tmp_path):
+    rows = simulate_symptoms()[["age", "treated", "died"]].assign(days=np.arange(900) % 90 + 1)
+    rows.loc[rows.index[rows.died == 1][:4], "days"] = 150
+    analysis = (
+        'complete_cases = true\n[regression]\nfamily = "logistic"\npredictors = ["treated"]\n'
+        '[survival]\ntime = "days"\nevent = "died"\ninterval = 10\npredictors = ["treated"]\n'
+    )
+    assert "beyond `horizon`" in "".join(judge(rows, f"{analysis}horizon = 100", tmp_path).alternatives)
+    assert judge(rows, f"{analysis}horizon = 150", tmp_path).alternatives == []

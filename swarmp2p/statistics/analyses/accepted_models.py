@@ -61,7 +61,11 @@ def find_gate_obstacle(plan: AnalysisPlan, section: str, sites: Sequence[SiteDat
             if finding := gate.find_refusal(site, section, name_model_release(section)):
                 if finding.check.kind == "rows":
                     return "too few patients with complete rows for this number of coefficients"
-                return f"too few patients in {gate.describe_finding(site, finding)}"
+                obstacle = f"too few patients in {gate.describe_finding(site, finding)}"
+                release = finding.check.release
+                if release.difference_hint and finding.check.other not in (None, release):
+                    return f"{obstacle}.{release.difference_hint}"
+                return obstacle
     except ConfigError as error:
         return str(error.args[0])
     return ""
