@@ -107,7 +107,9 @@ class _TableFormatter:
             )
         ]
         names = names[:MAX_METRIC_COLUMNS]
-        note = "Each site evaluates on its own test data. Each value is shown with its 95% confidence interval."
+        note = "Each site evaluates on its own test data."
+        if any(self.format_estimate(row["metrics"].get(name))[1] for row in rows for name in names):
+            note += " Intervals are 95% confidence intervals."
         if any(not row["summed"] and "AUC" in row["metrics"] for row in model["together"]):
             note += " The combined AUC only compares cases from the same site."
         if any(row["is_redacted"] for row in model["sites"]):
@@ -224,10 +226,11 @@ class _TableFormatter:
         head = ["local model", *(f"{name}: {column}" for name in metrics for column in ("local", "swarm", "gain"))]
         filled = [index for index in range(len(head)) if any(row[index] != EMPTY_CELL for row in rows)]
         head, rows = [head[index] for index in filled], [[row[index] for index in filled] for row in rows]
-        note = (
-            "Both models are evaluated on the site's own test data. If the confidence interval of the gain "
-            "includes 0, the data does not show which model is better."
-        )
+        note = "Both models are evaluated on the site's own test data."
+        if any(title.endswith(": gain") for title in head):
+            note += " If the confidence interval of the gain includes 0, the data does not show which model is better."
+        else:
+            note += " The difference has no confidence interval, so it may be due to chance."
         if any(not model["alone"] for model in local_models):
             note += (
                 " A last update has already learned from the swarm, so it does not show what a site gained by joining. "

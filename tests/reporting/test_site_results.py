@@ -178,3 +178,17 @@ def test_report_renders_for_running_vote_only_and_rolled_back_swarms(swarm: Told
     assert said in page
     assert "found a discrepancy in round 2: signers" in page
     assert "No site has shared its test results" in page
+
+
+@pytest.mark.parametrize("has_counts", [False, True])
+def test_a_note_mentions_confidence_intervals_only_if_its_table_has_some(has_counts: bool) -> None:
+    by_site = results_by_site(board_with(cases(50, 60)))
+    (model,) = by_site["models"]
+    (row,) = model["sites"]
+    if not has_counts:
+        row["metrics"] = {"loss": row["metrics"]["loss"]}
+    gain = {"accuracy": row["metrics"]["accuracy"]} if has_counts else {}
+    own_model = model | {"trained_by": row["member"], "alone": True, "best": False, "sites": [row | {"gain": gain}]}
+    performance, comparison = build_site_tables({"models": [model, own_model]}, "loss")
+    assert ("95%" in performance.note) == has_counts
+    assert ("interval of the gain" in comparison.note) == has_counts

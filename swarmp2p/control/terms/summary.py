@@ -129,7 +129,7 @@ def describe_update_visibility(manifest: Manifest, contributions: Iterable[Contr
         if any(each.only_evaluates for each in contributions):
             text += " The update of a site that only evaluates adds no data, so a sum may cover fewer sites than that."
         if hides_only_sums(manifest.rule):
-            return f"{text} They do see each site's trees and shared test results."
+            return f"{text} They do see each site's shared test results, and its trees if the model has any."
         return text if manifest.sums_only else f"{text} They do see the test results that a site shares."
     return (
         "Members can read each other's model updates, which can reveal information about the training data. So can a "
