@@ -5,14 +5,14 @@ name. A model file does not say what an axis stands for, so that is inferred fro
 
 * If those are the old and the new number of classes, columns or tokens, the entries are matched by name.
 * Any other axis that has become longer keeps its first entries. If any name has changed its position or was removed, that
-  would be a guess, so the whole tensor starts untrained instead.
+  would be a guess, so the whole tensor starts untrained instead. Even so, the entries may belong elsewhere, as with an
+  LSTM's stacked gates or a last row for "no object". Such a model therefore needs training before it is served.
 * A tensor that is new, or has a shorter axis without names, starts untrained. The training method's state is reset.
 
 For example, the classes change from `card, loan` to `card, fee, loan`, and the head's shape from (2, 64) to (3, 64). Its
 first axis has the lengths 2 and 3, as the classes do. Rows 0 and 1 become rows 0 and 2, and row 1 comes from the template.
 """
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -48,7 +48,7 @@ from swarmp2p.ml.tabular.data_dictionary import normalize_text
 type Tokens = Sequence[tuple[str, int]]
 
 MIN_KEPT_SHARE = 2 / 3
-"""The share of a tensor's entries, or of the old names, that must be kept for the model to work about as well as before."""
+"""The share of the old names that must be kept for the model to work about as well as before."""
 _MAX_LISTED_NAMES = 8
 _START_ANEW_HINT = "To begin with a new model, omit `start_from`."
 
@@ -60,6 +60,8 @@ class GrowthReport:
     added: dict[str, list[str]] = field(default_factory=dict)
     """The added names by kind: "classes", "columns" or "tokens". A kind that was only reordered has an empty list."""
     removed: dict[str, list[str]] = field(default_factory=dict)
+    by_name: list[str] = field(default_factory=list)
+    """The kinds in `added` that some tensor has an axis for."""
     by_position: list[str] = field(default_factory=list)
     """The tensors that have grown along an axis without names."""
     new_tensors: list[str] = field(default_factory=list)
@@ -68,7 +70,7 @@ class GrowthReport:
     """Whether the model may be far worse than the old one until it has been trained."""
 
     def __str__(self) -> str:
-        sentences = [f"Its {kind} are matched by name." for kind in self.added]
+        sentences = [f"Its {kind} are matched by name." for kind in self.added if kind in self.by_name]
         for template, names in (
             *((f"These {kind} start untrained: {{}}.", names) for kind, names in self.added.items()),
             *((f"These {kind} are dropped: {{}}.", names) for kind, names in self.removed.items()),
@@ -173,7 +175,7 @@ def grow_model(
     if not positions:
         raise SchemaMismatch("No tensor of the model to start from fits the new model.", _START_ANEW_HINT)
     report.new_tensors = sorted(new_tensors.keys() - positions.keys())
-    report.needs_training |= bool(report.new_tensors or report.dropped_tensors)
+    report.needs_training |= bool(report.new_tensors or report.dropped_tensors or report.by_position)
     old_state, new_state = (
         {each.name: each.shape for each in schema.tensors if is_state_tensor(each.name)} for schema in (old, new)
     )
@@ -286,7 +288,8 @@ def _match_tensor(
     """Return the indices to copy from `before` and to fill in `after` along each axis, or None if nothing is copied."""
     taken: list[Sequence[int]] = []
     placed: list[Sequence[int]] = []
-    kept_shares = []
+    kinds = []
+    has_unnamed_growth = False
     for lengths in zip(before.shape, after.shape, strict=True):
         old_length, new_length = lengths
         if (axis := next((each for each in axes if each.lengths == lengths), None)) is not None:
@@ -294,15 +297,16 @@ def _match_tensor(
                 return None
             taken.append(axis.old_positions)
             placed.append(axis.new_positions)
+            kinds.append(axis.kind)
             report.needs_training |= len(axis.old_positions) < MIN_KEPT_SHARE * old_length
             continue
         if old_length != new_length:
             if old_length > new_length or any(each.has_moved for each in axes):
                 return None
-            kept_shares.append(old_length / new_length)
+            has_unnamed_growth = True
         taken.append(range(old_length))
         placed.append(range(old_length))
-    if kept_shares:
+    report.by_name += [kind for kind in kinds if kind not in report.by_name]
+    if has_unnamed_growth:
         report.by_position.append(after.name)
-        report.needs_training |= math.prod(kept_shares) < MIN_KEPT_SHARE
     return taken, placed

@@ -80,11 +80,20 @@ def test_tokens_are_matched_by_name_if_the_old_ones_are_known_or_come_first(grow
         grow(old, shuffled)
 
 
-@pytest.mark.parametrize(("length", "needs_training"), [(6, False), (7, True)])
-def test_an_axis_without_names_keeps_its_first_entries(grow, length, needs_training):
-    weights, report = grow({"bias": trained(4)}, {"bias": fresh(length)})
-    assert weights["bias"] == [1, 2, 3, 4] + [-1] * (length - 4)
-    assert (report.by_position, report.needs_training) == (["bias"], needs_training)
+def test_an_axis_without_names_keeps_its_first_entries_and_needs_training(grow):
+    weights, report = grow({"bias": trained(4)}, {"bias": fresh(5)})
+    assert weights["bias"] == [1, 2, 3, 4, -1]
+    assert (report.by_position, report.needs_training) == (["bias"], True)
+
+
+@pytest.mark.parametrize(("old_rows", "new_rows", "is_matched"), [(4, 5, True), (5, 6, False), (12, 15, False)])
+def test_a_head_with_a_row_for_no_object_or_with_anchors_is_not_matched_by_name(grow, old_rows, new_rows, is_matched):
+    _, report = grow(
+        WeightsWithMetadata({"bias": trained(old_rows)}, classes=[*"abcd"]),
+        WeightsWithMetadata({"bias": fresh(new_rows)}, classes=[*"abcde"]),
+    )
+    assert ("Its classes are matched by name." in str(report)) == is_matched
+    assert report.needs_training != is_matched
 
 
 def test_other_layers_start_untrained_and_are_reported(grow):
