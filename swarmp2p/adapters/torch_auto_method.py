@@ -11,6 +11,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
 from swarmp2p.adapters.torch_distributed import is_sharded
+from swarmp2p.adapters.torch_master_weights import MasterWeights
 from swarmp2p.adapters.torch_names import TensorNames
 from swarmp2p.adapters.torch_non_iid_methods import FedAvg
 from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors
@@ -32,12 +33,15 @@ class TorchAutoMethod(FedAvg):
     BatchNorm layers, so it passes on the swarm's.
     """
 
-    def __init__(self, module: torch.nn.Module, shared_names: Collection[str], *, is_private: bool) -> None:
+    def __init__(
+        self, module: torch.nn.Module, shared_names: Collection[str], masters: MasterWeights, *, is_private: bool
+    ) -> None:
         tensor_names = TensorNames(module)
         own, parameters = tensor_names.tensors, tensor_names.find_parameters()
         super().__init__(
             TrainingMethod("auto"), module, {name: parameters[name] for name in parameters.keys() & shared_names}
         )
+        self._masters = masters
         self._is_private = is_private
         self._attached: Sequence[Optimizer] = ()
         self._optimizers: Sequence[Optimizer] = ()
@@ -69,7 +73,7 @@ class TorchAutoMethod(FedAvg):
     @contextmanager
     def _reaching_optimizers(self) -> Iterator[None]:
         """List the optimizers of the shared parameters, this member's and then the newest, and keep none alive afterward."""
-        shared = {*self._shared.values()}
+        shared = {*map(self._masters.get_trained_tensor, self._shared.values())}
         used = () if self._is_private else filter(None, [self._own_optimizer(), *list_used_optimizers()])
         self._optimizers = [
             optimizer
@@ -116,7 +120,7 @@ class TorchAutoMethod(FedAvg):
         return getattr(*self._attributes[name])
 
     def adam_state(self, name: str) -> AdamState | None:
-        parameter = self._shared[name]
+        parameter = self._masters.get_trained_tensor(self._shared[name])
         for optimizer in self._optimizers:
             state = optimizer.state.get(parameter, {})
             moments = state.get("exp_avg"), state.get("exp_avg_sq")

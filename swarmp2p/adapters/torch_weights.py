@@ -38,6 +38,7 @@ from swarmp2p.adapters.torch_distributed import (
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 from swarmp2p.adapters.torch_frozen import describe_frozen_base, fingerprint_tensors
 from swarmp2p.adapters.torch_labels import find_dataset_classes, find_output_weight
+from swarmp2p.adapters.torch_master_weights import MasterWeights
 from swarmp2p.adapters.torch_modes import preserving_buffers, preserving_modes
 from swarmp2p.adapters.torch_names import TensorNames, tensors_by_shared_name, to_shared_name
 from swarmp2p.adapters.torch_non_iid_methods import TRAINING_METHOD_CLASSES, FedAvg, find_local_tensors
@@ -159,6 +160,7 @@ class TorchModel:
         self._declared_names = dict(names or {})
         self._dataset_classes = find_dataset_classes(dataset)
         self._steps = OptimizerStepObserver()
+        self._masters = MasterWeights()
         self._shared_names: dict[str, str] = {}
         self._set_method(method)
         if share is None:
@@ -181,7 +183,7 @@ class TorchModel:
         self.method = method
         self._trained_names = [names[shared_name] for shared_name in shared]
         self.by_method: FedAvg = (
-            TorchAutoMethod(self._module, names.keys() - self._additions, is_private=self._keeps_buffers)
+            TorchAutoMethod(self._module, names.keys() - self._additions, self._masters, is_private=self._keeps_buffers)
             if method.name == "auto"
             else TRAINING_METHOD_CLASSES[method.name](method, self._module, shared)
         )
@@ -289,6 +291,7 @@ class TorchModel:
             LearnerFailed: If a parameter that was left out as frozen has changed.
         """
         self._frozen_check.check()
+        self._masters.find(self._steps.optimizer, self._module.parameters())
         state = self._module.state_dict()
         for shared_name, name in self._shared_names.items():
             yield shared_name, gather_tensor(state[name])
@@ -457,6 +460,7 @@ class TorchModel:
         """Let the training method prepare for the next batches."""
         self._steps.ignore_other_steps()
         self.by_method.before_training()
+        self._masters.follow_parameters()
 
     def _load_state(self, tensors: Mapping[str, Any]) -> None:
         """Load a part of the state dict."""
