@@ -1,13 +1,18 @@
 """`check_in`, the one call of a light device or a reader."""
 
+import json
+import logging
+from collections import OrderedDict
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass, replace
+from functools import cache
 from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from safetensors import safe_open
 from safetensors.numpy import load
 
 from swarmp2p.common.file_names import DEVICE_MODEL_FILE, DEVICE_START_FILE
@@ -16,12 +21,21 @@ from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
 from swarmp2p.device.client import DeviceClient
 from swarmp2p.device.differences import Arrays, as_arrays, encode_difference, flatten
 from swarmp2p.device.home import DeviceHome, read_device_ticket
-from swarmp2p.device.protocol import DEFAULT_RETURN_SECONDS, MIN_ROWS, MODEL_ROUTE, START_ROUTE
+from swarmp2p.device.protocol import (
+    DEFAULT_RETURN_SECONDS,
+    DESCRIPTION_METADATA_KEY,
+    MIN_ROWS,
+    MODEL_ROUTE,
+    START_ROUTE,
+)
 
 if TYPE_CHECKING:
     from swarmp2p.peer.learner import Learner
 
+_log = logging.getLogger(__name__)
+
 MAX_RETURN_SECONDS = 7 * 86_400
+_NAME_METADATA_KEYS = {"swarmp2p.classes", "swarmp2p.labels", "swarmp2p.columns", "swarmp2p.vocabulary"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +134,7 @@ def _train(client: DeviceClient, learner: "Learner", path: Path) -> CheckIn:
     description = client.download(START_ROUTE, path)
     result = _describe(path, description.head)
     start = load(path.read_bytes())
-    _load_into(learner, start)
+    _load_into(learner, start, _read_model_description(path))
     rows = call_user_code(lambda: _count_rows(learner))  # The model may decide which rows are usable.
     if result.has_ended or rows < MIN_ROWS:
         return result
@@ -162,9 +176,34 @@ def _read_weights(learner: "Learner") -> Mapping[str, Any]:
     return weights
 
 
-def _load_into(learner: "Learner", model: Arrays) -> None:
-    """Give the learner a copy of `model`, in the form of its own weights."""
+def _read_model_description(path: Path) -> dict[str, str]:
+    """Return what the gateway knows of the model's classes, columns and vocabulary, as metadata."""
+    with safe_open(path, "numpy") as file:
+        text = (file.metadata() or {}).get(DESCRIPTION_METADATA_KEY, "{}")
+    try:
+        parsed = json.loads(text)
+    except (ValueError, RecursionError):
+        return {}
+    return {key: value for key, value in parsed.items() if isinstance(value, str)} if isinstance(parsed, dict) else {}
+
+
+@cache
+def _warn_of_unknown_names() -> None:
+    _log.warning(
+        "The gateway's model does not record its classes, columns or tokens, so another order on this device cannot be "
+        "detected. Create the gateway from a learner that has them, as in Gateway(learner.get_weights())."
+    )
+
+
+def _load_into(learner: "Learner", model: Arrays, description: Mapping[str, str] | None = None) -> None:
+    """Give the learner a copy of `model`, in the form of its own weights.
+
+    A ready-made learner compares the `description` with its own, as it does for a result of `load_weights`.
+    """
     own = _read_weights(learner)
+    has_names = not _NAME_METADATA_KEYS.isdisjoint(getattr(own, "metadata", ()))
+    if has_names and description is not None and _NAME_METADATA_KEYS.isdisjoint(description):
+        _warn_of_unknown_names()
     for name in sorted(own.keys() | model.keys()):
         local, shared = (
             f"the shape {tuple(np.shape(each[name]))}" if name in each else "no such tensor" for each in (own, model)
@@ -175,4 +214,7 @@ def _load_into(learner: "Learner", model: Arrays) -> None:
                 "Use the model of the gateways on this device.",
             )
     copy = {name: getattr(own[name], "new_tensor", np.array)(values) for name, values in model.items()}
+    if description:
+        copy = OrderedDict(copy)
+        vars(copy)["metadata"] = dict(description)
     call_user_code(lambda: learner.set_weights(copy))

@@ -23,7 +23,15 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.device.differences import as_arrays, flatten, list_float_tensors
-from swarmp2p.device.protocol import MIN_ROWS, START_ROUTE, UPLOAD_ROUTE, DeviceRefusal, Message
+from swarmp2p.device.protocol import (
+    DESCRIPTION_METADATA_KEY,
+    MIN_ROWS,
+    START_ROUTE,
+    UPLOAD_ROUTE,
+    DeviceRefusal,
+    Message,
+)
+from swarmp2p.ml.merge.weights_description import MODEL_DESCRIPTION_METADATA_KEYS, get_metadata, with_saved_description
 from swarmp2p.peer.devices.downloads import Download, Downloads
 from swarmp2p.peer.devices.passes import DevicePass
 from swarmp2p.peer.extension import Swarm, Work
@@ -46,7 +54,8 @@ class Gateway:
 
     Args:
         weights: The model as NumPy arrays or PyTorch tensors, with the names and shapes of the devices' learners. The
-            founder's are the initial model.
+            founder's are the initial model. If they come from a ready-made learner's `get_weights` or from `load_weights`, a
+            device with other classes, columns or tokens is refused.
         evaluate: A function that takes NumPy arrays and returns metrics, as `Learner.evaluate` does. Without it, the latest
             model counts as the best one.
         max_bytes: The most disk space for differences, each of which takes a little over one byte per weight. At the limit,
@@ -75,6 +84,8 @@ class Gateway:
         max_bytes: int = DEFAULT_MAX_BYTES,
     ) -> None:
         self._weights = _read_model(weights)
+        metadata = get_metadata(weights)
+        self._description = {key: metadata[key] for key in MODEL_DESCRIPTION_METADATA_KEYS if key in metadata}
         if not isinstance(max_bytes, int | np.integer):
             raise ConfigError(f"Invalid value for `max_bytes`: {max_bytes!r:.60}.", "Pass an integer.")
         self._evaluate = evaluate
@@ -136,7 +147,7 @@ class Gateway:
         Returns:
             NumPy arrays by name.
         """
-        return self._weights
+        return with_saved_description(self._weights, self._description)
 
     def set_weights(self, weights: Mapping[str, np.ndarray]) -> None:
         """Let devices train from a merged model.
@@ -147,8 +158,9 @@ class Gateway:
         self._weights = as_arrays(weights)
         self._stepped_rows = None
         self._optimizer.observe(self._weights)
+        metadata = {DESCRIPTION_METADATA_KEY: json.dumps(self._description)} if self._description else None
         with TemporaryFile(dir=self._swarm.home) as file:
-            file.write(save(self._weights))
+            file.write(save(self._weights, metadata))
             start = Download.of(file, {})
         self._memory.add_start(start.id)
         self._downloads.add(START_ROUTE, start.id, start)
