@@ -73,7 +73,8 @@ def validated_initial_model_schema(genesis: Path, rule: Rule, max_abs: float) ->
         raise SchemaMismatch(
             f"The initial model cannot be used for aggregation: {error.args[0]}",
             "Use finite weights no larger in magnitude than the setting `max_abs` in the [merge] section of "
-            "swarm.toml. Exclude any mask tensor, such as an attention mask, with register_buffer(…, persistent=False).",
+            "swarm.toml. Exclude any mask tensor, such as an attention mask, with register_buffer(…, persistent=False). "
+            "For quantization-aware training, first pass one batch through the model, so that its observers have a range.",
         ) from error
     _require_values_fit_codec(genesis, schema, rule)
     return schema
