@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from safetensors import safe_open
 from safetensors.numpy import load
 
 from swarmp2p.common.file_names import DEVICE_MODEL_FILE, DEVICE_START_FILE
@@ -21,13 +20,7 @@ from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
 from swarmp2p.device.client import DeviceClient
 from swarmp2p.device.differences import Arrays, as_arrays, encode_difference, flatten
 from swarmp2p.device.home import DeviceHome, read_device_ticket
-from swarmp2p.device.protocol import (
-    DEFAULT_RETURN_SECONDS,
-    DESCRIPTION_METADATA_KEY,
-    MIN_ROWS,
-    MODEL_ROUTE,
-    START_ROUTE,
-)
+from swarmp2p.device.protocol import DEFAULT_RETURN_SECONDS, MIN_ROWS, MODEL_ROUTE, START_ROUTE
 
 if TYPE_CHECKING:
     from swarmp2p.peer.learner import Learner
@@ -64,9 +57,21 @@ class CheckIn:
         """Read the downloaded model.
 
         Returns:
-            NumPy arrays by name.
+            NumPy arrays by name. A ready-made learner refuses them if its columns, classes or vocabulary differ.
         """
-        return load(self.path.read_bytes())
+        data = self.path.read_bytes()
+        weights = load(data)
+        header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
+        return _with_metadata(weights, header.get("__metadata__"))
+
+
+def _with_metadata(weights: dict[str, Any], metadata: Mapping[str, str] | None) -> dict[str, Any]:
+    """Attach a file's metadata in the form of `with_saved_description`, which the small package lacks."""
+    if not metadata:
+        return weights
+    described = OrderedDict(weights)
+    vars(described)["metadata"] = metadata
+    return described
 
 
 def check_in(
@@ -129,12 +134,17 @@ def _describe(path: Path, answer: Mapping[str, Any]) -> CheckIn:
 
 
 def _train(client: DeviceClient, learner: "Learner", path: Path) -> CheckIn:
+    if any(getattr(learner, name, None) is True for name in ("shares_statistics", "manages_rounds")):
+        raise ConfigError(
+            f"A light device cannot run a {type(learner).__name__}, because a gateway would distort its sums and counts.",
+            "Run this learner on a full peer, or use a model that is trained in batches.",
+        )
     call_user_code(lambda: _count_rows(learner))
     client.upload()
     description = client.download(START_ROUTE, path)
     result = _describe(path, description.head)
-    start = load(path.read_bytes())
-    _load_into(learner, start, _read_model_description(path))
+    start = result.load_weights()
+    _load_into(learner, start)
     rows = call_user_code(lambda: _count_rows(learner))  # The model may decide which rows are usable.
     if result.has_ended or rows < MIN_ROWS:
         return result
@@ -176,17 +186,6 @@ def _read_weights(learner: "Learner") -> Mapping[str, Any]:
     return weights
 
 
-def _read_model_description(path: Path) -> dict[str, str]:
-    """Return what the gateway knows of the model's classes, columns and vocabulary, as metadata."""
-    with safe_open(path, "numpy") as file:
-        text = (file.metadata() or {}).get(DESCRIPTION_METADATA_KEY, "{}")
-    try:
-        parsed = json.loads(text)
-    except (ValueError, RecursionError):
-        return {}
-    return {key: value for key, value in parsed.items() if isinstance(value, str)} if isinstance(parsed, dict) else {}
-
-
 @cache
 def _warn_of_unknown_names() -> None:
     _log.warning(
@@ -195,14 +194,16 @@ def _warn_of_unknown_names() -> None:
     )
 
 
-def _load_into(learner: "Learner", model: Arrays, description: Mapping[str, str] | None = None) -> None:
-    """Give the learner a copy of `model`, in the form of its own weights.
+def _has_names(weights: Mapping[str, Any]) -> bool:
+    return not _NAME_METADATA_KEYS.isdisjoint(getattr(weights, "metadata", ()))
 
-    A ready-made learner compares the `description` with its own, as it does for a result of `load_weights`.
-    """
+
+def _load_into(learner: "Learner", model: Arrays) -> None:
+    """Give the learner a copy of `model`, in the form of its own weights."""
     own = _read_weights(learner)
-    has_names = not _NAME_METADATA_KEYS.isdisjoint(getattr(own, "metadata", ()))
-    if has_names and description is not None and _NAME_METADATA_KEYS.isdisjoint(description):
+    if require_same_meaning := getattr(own, "require_same_meaning", None):
+        require_same_meaning(model)
+    if _has_names(own) and not _has_names(model):
         _warn_of_unknown_names()
     for name in sorted(own.keys() | model.keys()):
         local, shared = (
@@ -214,7 +215,4 @@ def _load_into(learner: "Learner", model: Arrays, description: Mapping[str, str]
                 "Use the model of the gateways on this device.",
             )
     copy = {name: getattr(own[name], "new_tensor", np.array)(values) for name, values in model.items()}
-    if description:
-        copy = OrderedDict(copy)
-        vars(copy)["metadata"] = dict(description)
-    call_user_code(lambda: learner.set_weights(copy))
+    call_user_code(lambda: learner.set_weights(_with_metadata(copy, getattr(model, "metadata", None))))

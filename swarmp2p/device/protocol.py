@@ -13,8 +13,6 @@ PASS_ROUTE = "pass"
 MODEL_ROUTE = "model"
 START_ROUTE = "start"
 UPLOAD_ROUTE = "upload"
-DESCRIPTION_METADATA_KEY = "swarmp2p.description"
-"""The one key of a `start` model's classes and other names. With several keys, its ID would vary with their order."""
 
 DOWNLOAD_PIECE_BYTES = 4 * 1024 * 1024
 UPLOAD_PIECE_BYTES = 384 * 1024

@@ -23,15 +23,10 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.device.differences import as_arrays, flatten, list_float_tensors
-from swarmp2p.device.protocol import (
-    DESCRIPTION_METADATA_KEY,
-    MIN_ROWS,
-    START_ROUTE,
-    UPLOAD_ROUTE,
-    DeviceRefusal,
-    Message,
-)
-from swarmp2p.ml.merge.weights_description import MODEL_DESCRIPTION_METADATA_KEYS, get_metadata, with_saved_description
+from swarmp2p.device.protocol import MIN_ROWS, START_ROUTE, UPLOAD_ROUTE, DeviceRefusal, Message
+from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, detect_array_framework
+from swarmp2p.ml.merge.weights_description import MODEL_DESCRIPTION_METADATA_KEYS, WeightsWithMetadata, get_metadata
+from swarmp2p.ml.tabular.scaling import is_scaler_tensor
 from swarmp2p.peer.devices.downloads import Download, Downloads
 from swarmp2p.peer.devices.passes import DevicePass
 from swarmp2p.peer.extension import Swarm, Work
@@ -54,15 +49,15 @@ class Gateway:
 
     Args:
         weights: The model as NumPy arrays or PyTorch tensors, with the names and shapes of the devices' learners. The
-            founder's are the initial model. If they come from a ready-made learner's `get_weights` or from `load_weights`, a
-            device with other classes, columns or tokens is refused.
+            founder's are the initial model. Pass a learner's `get_weights()`, so that the devices' columns, classes and
+            vocabulary are compared with that learner's.
         evaluate: A function that takes NumPy arrays and returns metrics, as `Learner.evaluate` does. Without it, the latest
             model counts as the best one.
         max_bytes: The most disk space for differences, each of which takes a little over one byte per weight. At the limit,
             the gateway forgets the device that has been silent for longest.
 
     Raises:
-        ConfigError: If the model has no float tensor.
+        ConfigError: If the model has no float tensor, or has a scaler that has seen no rows.
 
     Example:
         ```python
@@ -84,8 +79,11 @@ class Gateway:
         max_bytes: int = DEFAULT_MAX_BYTES,
     ) -> None:
         self._weights = _read_model(weights)
-        metadata = get_metadata(weights)
-        self._description = {key: metadata[key] for key in MODEL_DESCRIPTION_METADATA_KEYS if key in metadata}
+        self._description = _select_description(get_metadata(weights))
+        if detect_array_framework(weights) == "torch":
+            self._description[FRAMEWORK_METADATA_KEY] = "pt"
+        self._swarm_description = self._description
+        """The header that devices get. All gateways take the swarm's, because a device names a model by its file's hash."""
         if not isinstance(max_bytes, int | np.integer):
             raise ConfigError(f"Invalid value for `max_bytes`: {max_bytes!r:.60}.", "Pass an integer.")
         self._evaluate = evaluate
@@ -147,7 +145,9 @@ class Gateway:
         Returns:
             NumPy arrays by name.
         """
-        return with_saved_description(self._weights, self._description)
+        described = WeightsWithMetadata(self._weights)
+        described.metadata |= self._description
+        return described
 
     def set_weights(self, weights: Mapping[str, np.ndarray]) -> None:
         """Let devices train from a merged model.
@@ -155,12 +155,11 @@ class Gateway:
         Args:
             weights: That model.
         """
-        self._weights = as_arrays(weights)
+        self._weights = _settle_scalers(as_arrays(weights))
         self._stepped_rows = None
         self._optimizer.observe(self._weights)
-        metadata = {DESCRIPTION_METADATA_KEY: json.dumps(self._description)} if self._description else None
         with TemporaryFile(dir=self._swarm.home) as file:
-            file.write(save(self._weights, metadata))
+            file.writelines(_serialize(self._weights, self._swarm_description))
             start = Download.of(file, {})
         self._memory.add_start(start.id)
         self._downloads.add(START_ROUTE, start.id, start)
@@ -204,6 +203,7 @@ class Gateway:
         swarm.serve_devices(START_ROUTE, self._send_start)
         swarm.serve_devices(UPLOAD_ROUTE, self._receive)
         swarm.serve(MOVED_DEVICES_PROTOCOL, self._list_moved_devices)
+        swarm.guard_work(self._read_description)
         swarm.guard_work(self._forget_moved_devices)
         swarm.start_soon(self._forget_revoked_devices, swarm)
 
@@ -233,6 +233,13 @@ class Gateway:
 
     async def _list_moved_devices(self, _request: bytes, _member: Address) -> bytes:
         return json.dumps(await trio.to_thread.run_sync(self._memory.list_moved_devices)).encode()
+
+    @asynccontextmanager
+    async def _read_description(self, work: Work) -> AsyncIterator[None]:
+        if work.kind == "apply":
+            schema = await self._swarm.models.weights_schema()
+            self._swarm_description = _select_description(schema.metadata)
+        yield
 
     @asynccontextmanager
     async def _forget_moved_devices(self, work: Work) -> AsyncIterator[None]:
@@ -295,4 +302,35 @@ def _read_model(weights: Mapping[str, Any]) -> dict[str, np.ndarray]:
         raise ConfigError(
             "A gateway needs a model with float tensors.", "Pass a dictionary such as model.state_dict() as `weights`."
         )
+    for prefix in _list_scalers(model):
+        if prefix + "present" in model and not model[prefix + "present"].any():
+            raise ConfigError(
+                f"The scaler of the gateway's model has seen no rows: {prefix}present is 0.",
+                "Light devices keep the initial model's scaling, so create that model from a sample of their data.",
+            )
     return model
+
+
+def _list_scalers(model: Mapping[str, np.ndarray]) -> list[str]:
+    """Return the prefix of each scaler's tensors."""
+    return [name.removesuffix("first") for name in model if name.endswith("first") and is_scaler_tensor(name, model)]
+
+
+def _settle_scalers(model: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+    """Clear the flag `first`, which no difference does. While it is set, each device scales by its own rows."""
+    return model | {prefix + "first": np.zeros_like(model[prefix + "first"]) for prefix in _list_scalers(model)}
+
+
+def _select_description(metadata: Mapping[str, str]) -> dict[str, str]:
+    return {key: metadata[key] for key in (*MODEL_DESCRIPTION_METADATA_KEYS, FRAMEWORK_METADATA_KEY) if key in metadata}
+
+
+def _serialize(model: dict[str, np.ndarray], metadata: Mapping[str, str]) -> list[bytes | memoryview]:
+    """Return the parts of a safetensors file. `save` would write the metadata in a random order."""
+    data = save(model)
+    if not metadata:
+        return [data]
+    end = 8 + int.from_bytes(data[:8], "little")
+    header = json.dumps(json.loads(data[8:end]) | {"__metadata__": metadata}, sort_keys=True).encode()
+    header += b" " * (-len(header) % 8)
+    return [len(header).to_bytes(8, "little"), header, memoryview(data)[end:]]
