@@ -44,7 +44,8 @@ def preload(excluded: set[str]) -> None:
                 with suppress(ModuleNotFoundError):  # The environment may have only some of the extras.
                     importlib.import_module(".".join(parts).removesuffix(".__init__"))
     for name in PRELOADED_LIBRARIES:
-        importlib.import_module(name)
+        with suppress(ModuleNotFoundError):  # The tests of a peer or a device install no pandas.
+            importlib.import_module(name)
 
 
 def main() -> None:
