@@ -419,7 +419,8 @@ def parse_metrics(returned: Any, reported: str, warn: Callable[[str], object] = 
         names = ", ".join(map(str, returned)) or "nothing"
         raise LearnerFailed(
             f"The result of evaluate() lacks the swarm's metric `{reported}`. It contains: {names}.",
-            f"Add `{reported}` to the result. Until the swarm is created, you can instead change its `metric` setting.",
+            f"Add `{reported}` to the result. For another metric, the founder sets `metric` in create(), or `name` under "
+            "[metric] in the draft, and then starts a new experiment or swarm.",
         )
     metrics = {
         str(name): _metric_to_float(value, name, reported) for name, value in returned.items() if value is not None
