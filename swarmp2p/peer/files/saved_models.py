@@ -397,6 +397,11 @@ def load_merged_model(
     home = expand_user(home)
     if home.is_file():
         raise ConfigError(f"{home} is a file, which has no round.", "Pass a home directory, or use load_weights().")
+    if _find_downloaded_model(home) is not None:
+        raise ConfigError(
+            f"{home} belongs to a light device or a reader, which stores no model's CID or round.",
+            "Use load_weights(), or the result of check_in().",
+        )
     weights, hashed, rounds, release = _load_from_home(home, which, framework, experiment, shared_only=shared_only)
     return MergedModel(cid(hashed.digest, hashed.size), rounds.round, weights, rounds.training_round or None, release)
 
