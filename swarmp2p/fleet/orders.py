@@ -24,7 +24,7 @@ from swarmp2p.fleet.tickets import FleetTickets
 from swarmp2p.peer.devices.overview import DeviceInfo, describe_age, describe_devices, list_devices, summarize_devices
 from swarmp2p.peer.files.home_summary import read_training_summary
 from swarmp2p.peer.hosting import model_orders
-from swarmp2p.peer.hosting.device_tickets import find_device_ticket
+from swarmp2p.peer.hosting.device_tickets import find_device_ticket, list_ticket_digests
 from swarmp2p.peer.hosting.membership_report import (
     MemberInfo,
     Order,
@@ -226,8 +226,9 @@ class FleetOrders:
 
     async def _store(self, request: OrderRequest) -> None:
         records, contract = self._records, self._manifest.contract
-        light = {name: find_device_ticket(self._home, name) for name in (*request.revoke, *request.replace)}
-        members = [name for name, ticket in light.items() if ticket is None]
+        light = {name: find_device_ticket(self._home, name) for name in request.replace}
+        members = [name for name in request.revoke if not list_ticket_digests(self._home, name)]
+        members += [name for name, ticket in light.items() if ticket is None]
         records.require_known_names([*members, *(name for name, _ in request.weight_limits)])
         if request.delete_experiment is not None:
             model_orders.delete_experiment(records, self._manifest, request.delete_experiment)

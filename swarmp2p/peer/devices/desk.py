@@ -46,6 +46,9 @@ CHECK_INS_PER_SECOND = 5
 """The rate to which a member slows its devices down, however fast the swarm's pace is."""
 RECORD_INTERVAL = 5.0
 """Seconds within which a device's further requests count as the same contact."""
+ROSTER_TIMEOUT = 20.0
+"""Seconds after its start for which a founder holds requests back. A device waits three times as long for an answer."""
+ROSTER_POLL_INTERVAL = 0.1
 
 
 class DeviceDesk:
@@ -60,6 +63,7 @@ class DeviceDesk:
         self._heard: dict[str, float] = {}
         """The time of each ticket's last recorded contact."""
         self._logged_errors: set[type[Exception]] = set()
+        self._started_at = trio.current_time()
 
     async def answer(self, caller: Address, target: bytes, body: bytes) -> HttpResponse:
         """Answer one request from the key `caller`. No request stops this member."""
@@ -85,6 +89,7 @@ class DeviceDesk:
                 f"The device speaks version {version} of the exchange, and the swarm version {VERSION}.",
                 "Use the same release of swarmp2p on both sides.",
             )
+        await self._wait_for_revocations()
         if self._ctx.site.roster.needs_refresh:  # A revocation by command must hold as soon as that has returned.
             with suppress(SwarmError, OSError):  # The peer's own refresh reports the error.
                 await trio.to_thread.run_sync(self._ctx.site.roster.refresh)
@@ -104,6 +109,14 @@ class DeviceDesk:
         days_left = (pass_.expires - self._ctx.clock()) / SECONDS_PER_DAY
         should_renew = pass_.is_renewable and days_left < RENEWABLE_PASS_DAYS / 2
         return replace(answer, head={**answer.head, **self._list_routes(), "should_renew": should_renew})
+
+    async def _wait_for_revocations(self) -> None:
+        """Let a starting founder hear from a member first, because its home may be from a backup."""
+        ctx = self._ctx
+        if ctx.store.me == ctx.site.roster.founder:
+            with trio.move_on_at(self._started_at + ROSTER_TIMEOUT):
+                while not ctx.experiment.has_current_roster():
+                    await trio.sleep(ROSTER_POLL_INTERVAL)
 
     def _list_routes(self) -> dict[str, list[str]]:
         tls = self._ctx.tls

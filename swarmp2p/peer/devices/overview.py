@@ -48,13 +48,16 @@ def list_devices(home: Path, revoked: Collection[str], names: Mapping[Address, s
     for ticket in read_device_tickets(home):
         digest = ticket.digest
         unheard = DeviceInfo(ticket.name, ticket.max_weight > 0, "invited" if ticket.holder is None else "silent")
-        device = heard.get(digest, unheard)
+        device = heard.pop(digest, unheard)
         if digest in revoked:
             device = device._replace(state="revoked")
         elif ticket.has_expired(now):
             device = device._replace(state="ticket expired" if ticket.holder is None else "expired")
         devices.append(device)
-    return devices or sorted(heard.values())
+    if not devices:
+        return sorted(heard.values())
+    # A restored backup lacks later tickets, whose passes are still valid.
+    return devices + sorted(device for device in heard.values() if device.state != "revoked")
 
 
 def summarize_devices(listed: Sequence[DeviceInfo], now: float) -> dict[str, Any] | None:

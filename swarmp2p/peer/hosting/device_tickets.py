@@ -13,6 +13,7 @@ from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.network.addresses import host_and_port
+from swarmp2p.peer.devices.activity import ignore_record_errors, read_contacts
 from swarmp2p.peer.devices.passes import DEVICE_TICKETS_FILE, DeviceTicket, DeviceTickets
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.keywords import TicketKeywords
@@ -30,6 +31,16 @@ def find_device_ticket(home: Path, name: str) -> DeviceTicket | None:
         return None
     with closing(DeviceTickets(home)) as tickets:
         return tickets.find(name)
+
+
+def list_ticket_digests(home: Path, name: str) -> set[str]:
+    """Return the light tickets with a name. One that is newer than a restored backup is known only from its holder's pass."""
+    digests: set[str] = set()
+    with ignore_record_errors():
+        digests |= {each.ticket for each in read_contacts(home) if each.name.casefold() == str(name).casefold()}
+    if (ticket := find_device_ticket(home, name)) is not None:
+        digests.add(ticket.digest)
+    return digests
 
 
 def plan_device_ticket(name: str, *, trains: bool, **limits: Unpack[TicketKeywords]) -> DeviceTicket:

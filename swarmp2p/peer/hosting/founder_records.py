@@ -44,7 +44,12 @@ from swarmp2p.core.round_rules import round_of_best_model
 from swarmp2p.core.types import Address, Phase, StopReason
 from swarmp2p.peer.devices.passes import DeviceTicket, DeviceTickets
 from swarmp2p.peer.files.roster_file import RosterFile
-from swarmp2p.peer.hosting.device_tickets import find_device_ticket, issue_device_ticket, plan_device_ticket
+from swarmp2p.peer.hosting.device_tickets import (
+    find_device_ticket,
+    issue_device_ticket,
+    list_ticket_digests,
+    plan_device_ticket,
+)
 from swarmp2p.peer.hosting.keywords import TicketKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_messages import (
@@ -194,13 +199,16 @@ class FounderRecords:
 
     def revoke(self, names: Sequence[str]) -> None:
         """Refuse the tickets with these names and their holders for good. Raise `ConfigError` for an unknown name."""
-        devices = {name: ticket for name in names if (ticket := find_device_ticket(self.home, name)) is not None}
-        members = [name for name in names if name not in devices]
+        devices = {name: list_ticket_digests(self.home, name) for name in names}
+        known = {*self.tickets.all(), *self.roster.current.names.values()}
+        members = [name for name in names if name in known or not devices[name]]
         self.require_known_names(members)
         self._require_others_than_host(members)
         tickets = self.tickets.all()
         facts = [fact for name in members for fact in self._revocations(tickets, name)]
-        self.sign(*facts, *(Revocation(name, b"", ticket.digest) for name, ticket in devices.items()))
+        revoked = self.roster.current.revoked_tickets
+        facts += [Revocation(name, b"", digest) for name, digests in devices.items() for digest in digests - revoked]
+        self.sign(*facts)
 
     def _require_others_than_host(self, names: Sequence[str]) -> None:
         if (name := self.roster.current.names.get(self.roster.founder)) in names:

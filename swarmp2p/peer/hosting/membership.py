@@ -70,6 +70,7 @@ class Membership:
         self._has_waited_for_roster = False
         ctx.experiment.follows_orders = follows_orders
         ctx.experiment.look_up_release = self._look_up_release
+        ctx.experiment.has_current_roster = lambda: self.exchange.has_caught_up
         if follows_orders and (good := read_good_model(ctx.site.home.path, ctx.manifest.contract)) is not None:
             ctx.experiment.good_model = good
             ctx.files.good_models[ctx.store.me] = good.digest

@@ -44,6 +44,8 @@ class Experiment:
         """Whether the founder can order a rollback or a release."""
         self.look_up_release: Callable[[str], Awaitable[bool]] | None = None
         """Adds the founder's release with a name to the roster. It returns False if one may still arrive later."""
+        self.has_current_roster: Callable[[], bool] = lambda: False
+        """Returns whether this start's wait for another member's copy of the roster is over."""
         self.good_model: LastGoodModel | None = None
         """The model that this member has kept, while the swarm's best one has collapsed on its data."""
 
