@@ -194,7 +194,7 @@ class KerasModel:
         return WeightsWithMetadata(self._description.with_weights(weights), optional=optional)
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
-        """Load merged weights into the shared variables.
+        """Load merged weights into the shared variables, and apply their constraints.
 
         Args:
             weights: The merged arrays by name.
@@ -213,6 +213,8 @@ class KerasModel:
         require_matching_shapes(personal, weights)
         for name, variable in (variables | personal).items():
             variable.assign(weights[name])
+            if variable.trainable and variable.constraint is not None:  # Momentum and codecs do not respect it.
+                variable.assign(variable.constraint(variable))
         self._refresh_derived_state()
         self._frozen_check.start()
         if self._auto is not None:

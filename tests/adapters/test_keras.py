@@ -64,6 +64,17 @@ def test_a_new_model_predicts_like_the_saved_one(share, tmp_path):
         load_variables(linear(), path)
 
 
+def test_a_loaded_model_keeps_to_its_constraints(tmp_path):
+    def build(constraint):
+        return keras.Sequential([keras.Input((3,)), keras.layers.Dense(1, kernel_constraint=constraint)])
+
+    merged, constrained = build(None), build(keras.constraints.NonNeg())
+    merged.set_weights([np.array([[0.5], [-0.001], [0]]), np.array([-1])])
+    save_initial_model(merged, path := tmp_path / "model.safetensors")
+    load_variables(constrained, path)
+    assert [each.ravel().tolist() for each in constrained.get_weights()] == [[0.5, 0, 0], [-1]]
+
+
 def test_a_column_that_is_constant_at_the_founder_keeps_its_size():
     (layer := keras.layers.Normalization()).adapt(np.column_stack([X[:, 0], np.zeros(len(X)), np.full(len(X), 0.1)]))
     scaled = keras.Sequential([keras.Input((3,)), layer])
