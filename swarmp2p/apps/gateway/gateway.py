@@ -61,7 +61,7 @@ class Gateway:
 
     Example:
         ```python
-        gateway = swarmp2p.Gateway(model.state_dict())
+        gateway = swarmp2p.Gateway(learner.get_weights())
         with swarmp2p.BlockingSwarmPeer.create(home="gateway", learner=gateway, members=1) as peer:
             print(peer.device_ticket("kiosk-7"))
             peer.run()
@@ -300,7 +300,8 @@ def _require_trainer(pass_: DevicePass) -> None:
 def _read_model(weights: Mapping[str, Any]) -> dict[str, np.ndarray]:
     if not isinstance(weights, Mapping) or not list_float_tensors(model := as_arrays(weights)):
         raise ConfigError(
-            "A gateway needs a model with float tensors.", "Pass a dictionary such as model.state_dict() as `weights`."
+            "A gateway needs a model with float tensors.",
+            "Pass a dictionary such as learner.get_weights() as `weights`.",
         )
     for prefix in _list_scalers(model):
         if prefix + "present" in model and not model[prefix + "present"].any():
