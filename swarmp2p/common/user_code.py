@@ -86,6 +86,11 @@ def validate_learner(learner: object, name: str) -> None:
             )
 
 
+def shares_statistics(learner: object) -> bool:
+    """Return whether the learner's weights are sums, counts or trees, whose changes have no usual size."""
+    return any(getattr(learner, name, None) is True for name in ("shares_statistics", "manages_rounds"))
+
+
 def wrap_learner_error(error: Exception, source: str = "") -> LearnerFailed:
     """Return a `LearnerFailed` to raise from an exception in the user's code.
 

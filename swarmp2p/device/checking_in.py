@@ -15,7 +15,7 @@ import numpy as np
 from safetensors.numpy import load
 
 from swarmp2p.common.file_names import DEVICE_MODEL_FILE, DEVICE_START_FILE
-from swarmp2p.common.user_code import call_user_code
+from swarmp2p.common.user_code import call_user_code, shares_statistics
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
 from swarmp2p.device.client import DeviceClient
 from swarmp2p.device.differences import Arrays, as_arrays, encode_difference, flatten
@@ -134,7 +134,7 @@ def _describe(path: Path, answer: Mapping[str, Any]) -> CheckIn:
 
 
 def _train(client: DeviceClient, learner: "Learner", path: Path) -> CheckIn:
-    if any(getattr(learner, name, None) is True for name in ("shares_statistics", "manages_rounds")):
+    if shares_statistics(learner):
         raise ConfigError(
             f"A light device cannot run a {type(learner).__name__}, because a gateway would distort its sums and counts.",
             "Run this learner on a full peer, or use a model that is trained in batches.",

@@ -17,6 +17,7 @@ from typing import (
     TypeAlias,
 )
 
+from swarmp2p.common.user_code import shares_statistics
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.disclosure.questions import Answer
@@ -337,7 +338,7 @@ class LearnerCapabilities:
     @property
     def shares_statistics(self) -> bool:
         """Whether the learner's weights are sums, counts or trees, whose changes have no usual size."""
-        return self.manages_rounds or getattr(self._learner, "shares_statistics", None) is True
+        return shares_statistics(self._learner)
 
     @property
     def only_evaluates(self) -> bool:
