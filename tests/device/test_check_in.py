@@ -126,7 +126,8 @@ def test_a_revocation_and_a_rollback_reach_the_memory(fleet):
     assert fleet.founder.revoke("c").state == "done"
     with pytest.raises(InvitationRefused, match="has revoked c"):
         check_in(home=fleet.folder / "c", learner=Shift(1))
-    second = fleet.train_round({"a": Shift(1), "b": Shift(1), "d": Shift(2)})
+    # If a and b came first, the whole fleet would have returned, and the round could start without d.
+    second = fleet.train_round({"d": Shift(2), "a": Shift(1), "b": Shift(1)})
     assert second == pytest.approx(first + expected_step(memory=1, news=1 / 3, fresh=4 / 3))
     fleet.check_in("e", Shift(2))
     fleet.founder.roll_back("v1")
