@@ -69,14 +69,18 @@ class ObservedGateway(Gateway):
 
 
 def cut_off(monkeypatch, key):
-    """Keep devices from reaching the member with this public key."""
+    """Keep devices from reaching the member with this public key, and return a list that collects their routes to others."""
+    routes = []
 
     def connect(server, *arguments):
         if server.key == key:
             raise ConnectionError("it is lost")
-        return Connection(server, *arguments)
+        connection = Connection(server, *arguments)
+        routes.append(connection.route)
+        return connection
 
     monkeypatch.setattr(client, "Connection", connect)
+    return routes
 
 
 @contextmanager

@@ -73,7 +73,9 @@ def test_devices_train_at_two_gateways_through_a_relay(tmp_path, relay, monkeypa
         with pytest.raises(PeerUnreachable, match=r"the relay at .* has another key"):
             check_in(str(replace(fields, relays=(impostor.to_bytes(),))), home=tmp_path / "wary")
 
-        cut_off(monkeypatch, fields.inviter)
+        routes = cut_off(monkeypatch, fields.inviter)
         for name in tickets:
             assert check_in(home=tmp_path / name, learner=Shift(2)).has_uploaded
+        assert routes
+        assert all(route.relay is not None for route in routes)
         assert first.next_model() == pytest.approx(2, rel=0.02)
