@@ -1,12 +1,12 @@
 """The record of when light devices were heard and clipped, and what operators see of it."""
 
 import json
-import time
 from contextlib import ExitStack, closing
 from itertools import permutations
 
 import pytest
 
+from interop.support.cli_runner import wait_until
 from swarmp2p import BlockingSwarmPeer, check_in
 from swarmp2p.common.ticket_format import TicketFields
 from swarmp2p.core.config import UNLIMITED_ROUNDS
@@ -20,11 +20,7 @@ DAY = 86_400
 
 
 def wait_for_status(peer, condition):
-    deadline = time.monotonic() + 120
-    while not condition(status := peer.status()):
-        assert time.monotonic() < deadline, status
-        time.sleep(0.05)
-    return status
+    return wait_until(lambda: condition(status := peer.status()) and status, lambda: str(peer.status()), limit=120)
 
 
 @pytest.mark.integration

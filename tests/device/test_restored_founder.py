@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from interop.support.cli_runner import wait_until
 from swarmp2p import BlockingSwarmPeer, InvitationRefused, check_in
 from swarmp2p.peer.devices import desk
 from swarmp2p.peer.devices.overview import list_devices
@@ -45,10 +46,7 @@ def test_a_restored_founder_serves_no_reader_whose_revocation_a_member_knows(tmp
             check_in(founder.reader_ticket("shop"), home=tmp_path / "shop")
             shutil.copy(home / "roster.json", tmp_path / "backup.json")
             founder.revoke("shop")
-            deadline = time.monotonic() + 60
-            while "shop" not in (tmp_path / "south" / "roster.json").read_text():
-                assert time.monotonic() < deadline
-                time.sleep(0.05)
+            wait_until(lambda: "shop" in (tmp_path / "south" / "roster.json").read_text(), limit=60)
     shutil.copy(tmp_path / "backup.json", home / "roster.json")
     with BlockingSwarmPeer.create(home=home, learner=Shift(1)), ThreadPoolExecutor() as pool:
         download = pool.submit(check_in, home=tmp_path / "shop")
