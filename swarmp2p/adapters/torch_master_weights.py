@@ -28,7 +28,8 @@ class MasterWeights:
         masters = {}
         for master in (each for key, each in trained.items() if key not in own):
             key = next((key for key, each in candidates.items() if _is_copy(master, each)), None)
-            if key is None:  # The optimizer trains another model, whose other tensors can only be equal by chance.
+            if key is None:
+                # This optimizer belongs to another model. Its earlier matches were coincidences, such as two zero biases.
                 return
             masters[candidates.pop(key)] = master
         self._masters = masters or self._masters

@@ -60,7 +60,7 @@ class GrowthReport:
     added: dict[str, list[str]] = field(default_factory=dict)
     """The added names by kind: "classes", "columns" or "tokens". A kind that was only reordered has an empty list."""
     removed: dict[str, list[str]] = field(default_factory=dict)
-    by_name: list[str] = field(default_factory=list)
+    by_name: set[str] = field(default_factory=set)
     """The kinds in `added` that some tensor has an axis for."""
     by_position: list[str] = field(default_factory=list)
     """The tensors that have grown along an axis without names."""
@@ -306,7 +306,7 @@ def _match_tensor(
             has_unnamed_growth = True
         taken.append(range(old_length))
         placed.append(range(old_length))
-    report.by_name += [kind for kind in kinds if kind not in report.by_name]
+    report.by_name.update(kinds)
     if has_unnamed_growth:
         report.by_position.append(after.name)
     return taken, placed
