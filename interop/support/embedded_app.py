@@ -95,7 +95,7 @@ def main(options, ticket=None):
 
 
 if __name__ == "__main__":
-    sys.stdout.reconfigure(line_buffering=True)
+    sys.stdout.reconfigure(line_buffering=True, write_through=False)  # Lines from two threads must not mix.
     if "KILL_AT" in os.environ:
         kill_at(int(os.environ["KILL_AT"]))
     main(*sys.argv[1:])

@@ -44,5 +44,5 @@ def main(options, ticket=None):
 
 
 if __name__ == "__main__":
-    sys.stdout.reconfigure(line_buffering=True)
+    sys.stdout.reconfigure(line_buffering=True, write_through=False)  # Lines from two threads must not mix.
     main(*sys.argv[1:])

@@ -42,5 +42,5 @@ def main(role, port, ticket):
 
 
 if __name__ == "__main__":
-    sys.stdout.reconfigure(line_buffering=True)
+    sys.stdout.reconfigure(line_buffering=True, write_through=False)  # Lines from two threads must not mix.
     main(*sys.argv[1:])

@@ -102,11 +102,11 @@ def main(name, version, descriptor):
         nonlocal served
         try:
             peer.start()
-            print("Training", flush=True)
+            print("Training")
             for served in peer.models("release"):
-                print("Serving", served.release, flush=True)
+                print("Serving", served.release)
         except SwarmError as error:
-            print("Training has ended:", error, flush=True)
+            print("Training has ended:", error)
 
     threading.Thread(target=follow_releases, daemon=True).start()
     server = HTTPServer(("127.0.0.1", 0), Handler, bind_and_activate=False)
@@ -119,4 +119,5 @@ def main(name, version, descriptor):
 
 
 if __name__ == "__main__":
+    sys.stdout.reconfigure(line_buffering=True, write_through=False)  # Lines from two threads must not mix.
     main(*sys.argv[1:])
