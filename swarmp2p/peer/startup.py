@@ -390,7 +390,7 @@ async def _enroll_and_create_context(
         config=layers.config,
         settings=options.local_settings(manifest.settings).in_force(),
         rule=rule,
-        domain=await layers.contract.domain(),
+        domain=await retry_until_chain_reachable(layers.contract.domain),
         contract=layers.contract,
         host=layers.host,
         tls=layers.tls,

@@ -1,7 +1,9 @@
 """Peer startup with a new invitation, a new address, or a reused or copied home."""
 
 import shutil
+import sys
 import time
+import traceback
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -12,7 +14,9 @@ import trio
 
 from swarmp2p import SwarmPeer
 from swarmp2p.common.ports import free_ports
+from swarmp2p.control.chain import outages
 from swarmp2p.control.chain.contract import SwarmContract
+from swarmp2p.control.chain.failover import FailoverNodeGroup
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.control.terms.manifest_file import load_manifest
@@ -109,6 +113,33 @@ def test_peer_keeps_its_port_across_restarts(tmp_path: Path, chain_url: str) -> 
         assert named.startswith(f"/dns/localhost/tcp/{port}/p2p/")
         with pytest.raises(ConfigError, match=r"contract stores at most 256\. Announce fewer"):
             started(announce=[f"{'x' * 60}.example:{port}"] * 2)
+
+
+def test_a_start_survives_an_outage_of_the_chain_at_any_request(tmp_path, chain_url, monkeypatch):
+    """A founder that restarts takes its chain along. A member's first and later starts make different requests."""
+    ask = FailoverNodeGroup.ask
+    callers = set()
+
+    async def fail_once_for_each_caller(nodes, *arguments, **options):
+        caller = tuple((frame.f_code, line) for frame, line in traceback.walk_stack(sys._getframe()))
+        if caller not in callers:
+            callers.add(caller)
+            raise ChainUnreachable("No node answers.")
+        return await ask(nodes, *arguments, **options)
+
+    async def start(swarm):
+        callers.clear()
+        async with SwarmPeer.open(swarm.manifest, learner=Average(1.0), weight=1, **swarm.options("bob")) as peer:
+            return peer.address
+
+    with (
+        local_swarm(START, MEMBERS, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm,
+        monkeypatch.context() as patch,
+    ):
+        patch.setattr(FailoverNodeGroup, "ask", fail_once_for_each_caller)
+        patch.setattr(outages, "MAX_CHAIN_RETRY_DELAY", 0.001)
+        assert trio.run(start, swarm) == trio.run(start, swarm)
+        assert callers
 
 
 async def test_privacy_ledger_gets_its_member_even_if_the_chain_is_unreachable(
