@@ -1,12 +1,11 @@
 """`check_in`, the one call of a light device or a reader."""
 
+import hashlib
 import json
-import logging
 from collections import OrderedDict
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass, replace
-from functools import cache
 from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,15 +19,19 @@ from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
 from swarmp2p.device.client import DeviceClient
 from swarmp2p.device.differences import Arrays, as_arrays, encode_difference, flatten
 from swarmp2p.device.home import DeviceHome, read_device_ticket
-from swarmp2p.device.protocol import DEFAULT_RETURN_SECONDS, MIN_ROWS, MODEL_ROUTE, START_ROUTE
+from swarmp2p.device.protocol import (
+    DEFAULT_RETURN_SECONDS,
+    MAX_NAMES_LENGTH,
+    MIN_ROWS,
+    MODEL_ROUTE,
+    NAME_KEYS,
+    START_ROUTE,
+)
 
 if TYPE_CHECKING:
     from swarmp2p.peer.learner import Learner
 
-_log = logging.getLogger(__name__)
-
 MAX_RETURN_SECONDS = 7 * 86_400
-_NAME_METADATA_KEYS = {"swarmp2p.classes", "swarmp2p.labels", "swarmp2p.columns", "swarmp2p.vocabulary"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +147,7 @@ def _train(client: DeviceClient, learner: "Learner", path: Path) -> CheckIn:
     description = client.download(START_ROUTE, path)
     result = _describe(path, description.head)
     start = result.load_weights()
+    _require_names_of_other_devices(client, learner, start)
     _load_into(learner, start)
     rows = call_user_code(lambda: _count_rows(learner))  # The model may decide which rows are usable.
     if result.has_ended or rows < MIN_ROWS:
@@ -186,16 +190,30 @@ def _read_weights(learner: "Learner") -> Mapping[str, Any]:
     return weights
 
 
-@cache
-def _warn_of_unknown_names() -> None:
-    _log.warning(
-        "The gateway's model does not record its classes, columns or tokens, so another order on this device cannot be "
-        "detected. Create the gateway from a learner that has them, as in Gateway(learner.get_weights())."
-    )
+def _require_names_of_other_devices(client: DeviceClient, learner: "Learner", model: Arrays) -> None:
+    """Compare the classes, columns and vocabulary that `model` does not record with those of the first device."""
+    own = _read_weights(learner)
+    if not hasattr(own, "require_same_meaning"):
+        return
+    described = getattr(own, "metadata", {})
+    unrecorded = [key for key in NAME_KEYS if key not in getattr(model, "metadata", ())]
+    names = {key: _shorten(described[key]) for key in unrecorded if key in described}
+    if not names:
+        return
+    first = client.exchange_names(names)
+    differing = {key: first[key] for key in unrecorded if key in first and first[key] != names.get(key)}
+    try:
+        own.require_same_meaning(_with_metadata({}, differing))
+    except SchemaMismatch as error:
+        raise SchemaMismatch(
+            f"{error.args[0]} The initial model records no names, so the first device's count as the swarm's.",
+            f"{error.hint} If that device is the wrong one, revoke it.",
+        ) from None
 
 
-def _has_names(weights: Mapping[str, Any]) -> bool:
-    return not _NAME_METADATA_KEYS.isdisjoint(getattr(weights, "metadata", ()))
+def _shorten(names: str) -> str:
+    """Replace a list that is too long for a request with a list of only its hash."""
+    return names if len(names) <= MAX_NAMES_LENGTH else json.dumps([hashlib.sha256(names.encode()).hexdigest()])
 
 
 def _load_into(learner: "Learner", model: Arrays) -> None:
@@ -203,8 +221,6 @@ def _load_into(learner: "Learner", model: Arrays) -> None:
     own = _read_weights(learner)
     if require_same_meaning := getattr(own, "require_same_meaning", None):
         require_same_meaning(model)
-    if _has_names(own) and not _has_names(model):
-        _warn_of_unknown_names()
     for name in sorted(own.keys() | model.keys()):
         local, shared = (
             f"the shape {tuple(np.shape(each[name]))}" if name in each else "no such tensor" for each in (own, model)

@@ -5,6 +5,7 @@ A device stays with one gateway, which remembers its latest difference. Whenever
 """
 
 import hashlib
+import json
 import os
 import time
 from collections.abc import Callable
@@ -17,7 +18,15 @@ from swarmp2p.common.relay_pass import RelayPass
 from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.device.connection import Connection, Server
 from swarmp2p.device.home import DeviceHome
-from swarmp2p.device.protocol import PASS_ROUTE, UPLOAD_PIECE_BYTES, UPLOAD_ROUTE, DeviceRefusal, Message
+from swarmp2p.device.protocol import (
+    NAMES_ROUTE,
+    PASS_ROUTE,
+    UPLOAD_PIECE_BYTES,
+    UPLOAD_ROUTE,
+    DeviceRefusal,
+    Message,
+    parse_names,
+)
 from swarmp2p.device.tls import create_client_context
 
 ResultT = TypeVar("ResultT")
@@ -114,6 +123,11 @@ class DeviceClient:
 
     def _ask(self, connection: Connection, route: str, head: dict[str, Any], payload: bytes = b"") -> Message:
         return connection.ask(route, {"pass": (self._home.load("pass") or Message()).head, **head}, payload)
+
+    def exchange_names(self, names: dict[str, str]) -> dict[str, str]:
+        """State this device's classes, columns and vocabulary, and return those that the gateway has heard first."""
+        payload = json.dumps(names).encode()
+        return self._exchange(lambda connection: parse_names(self._ask(connection, NAMES_ROUTE, {}, payload).payload))
 
     # Downloads
 

@@ -12,6 +12,7 @@ ROUTE_PREFIX = "/device/"
 PASS_ROUTE = "pass"
 MODEL_ROUTE = "model"
 START_ROUTE = "start"
+NAMES_ROUTE = "names"
 UPLOAD_ROUTE = "upload"
 
 DOWNLOAD_PIECE_BYTES = 4 * 1024 * 1024
@@ -21,6 +22,10 @@ MIN_ROWS = 10
 """The fewest rows from which a device uploads a difference. Fewer could be reconstructed from it."""
 DEFAULT_RETURN_SECONDS = 60
 """The time between a device's check-ins in a small swarm without a pace."""
+NAME_KEYS = ("swarmp2p.classes", "swarmp2p.labels", "swarmp2p.columns", "swarmp2p.vocabulary")
+"""The keys of a model's metadata that give its inputs and outputs an order."""
+MAX_NAMES_LENGTH = 60_000
+"""The most characters of each in a request, where escapes can double their number."""
 
 ValueT = TypeVar("ValueT")
 
@@ -59,3 +64,13 @@ class DeviceRefusal(Exception):
         self.status = status
         self.problem = problem
         self.hint = hint
+
+
+def parse_names(payload: bytes) -> dict[str, str]:
+    """Return the `NAME_KEYS` of an untrusted JSON object with their texts, or raise `ValueError`."""
+    if not isinstance(parsed := parse_untrusted_json(payload), dict):
+        raise ValueError("the names are not a JSON object")
+    names = {key: parsed[key] for key in NAME_KEYS if key in parsed}
+    if not all(isinstance(text, str) and text.isascii() and len(text) <= MAX_NAMES_LENGTH for text in names.values()):
+        raise ValueError("a list of names is not a short ASCII text")
+    return names

@@ -23,7 +23,15 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.device.differences import as_arrays, flatten, list_float_tensors
-from swarmp2p.device.protocol import MIN_ROWS, START_ROUTE, UPLOAD_ROUTE, DeviceRefusal, Message
+from swarmp2p.device.protocol import (
+    MIN_ROWS,
+    NAMES_ROUTE,
+    START_ROUTE,
+    UPLOAD_ROUTE,
+    DeviceRefusal,
+    Message,
+    parse_names,
+)
 from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, detect_array_framework
 from swarmp2p.ml.merge.weights_description import MODEL_DESCRIPTION_METADATA_KEYS, WeightsWithMetadata, get_metadata
 from swarmp2p.ml.tabular.scaling import is_scaler_tensor
@@ -201,6 +209,7 @@ class Gateway:
         self._home = swarm.home
         self._next_referral = -math.inf
         swarm.serve_devices(START_ROUTE, self._send_start)
+        swarm.serve_devices(NAMES_ROUTE, self._exchange_names)
         swarm.serve_devices(UPLOAD_ROUTE, self._receive)
         swarm.serve(MOVED_DEVICES_PROTOCOL, self._list_moved_devices)
         swarm.guard_work(self._read_description)
@@ -219,6 +228,13 @@ class Gateway:
             raise DeviceRefusal(HTTPStatus.SERVICE_UNAVAILABLE, "It has not loaded a model yet.")
         piece = download.read_piece(request)
         return Message({**piece.head, "interval": self._swarm.models.interval}, piece.payload)
+
+    async def _exchange_names(self, pass_: DevicePass, request: Message) -> Message:
+        _require_trainer(pass_)
+        names = parse_names(request.payload)
+        agree = partial(self._memory.agree_on_names, self._swarm.view.salt, self._swarm.revoked_tickets)
+        first = await trio.to_thread.run_sync(agree, pass_.ticket, names)
+        return Message(payload=json.dumps(first).encode())
 
     async def _receive(self, pass_: DevicePass, request: Message) -> Message:
         _require_trainer(pass_)

@@ -60,6 +60,7 @@ CREATE INDEX IF NOT EXISTS replaceable_differences ON differences (time) WHERE s
 CREATE TABLE IF NOT EXISTS contents (number INTEGER PRIMARY KEY REFERENCES differences ON DELETE CASCADE, data BLOB NOT NULL);
 CREATE TABLE IF NOT EXISTS starts (id TEXT PRIMARY KEY, step INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS limits (norm TEXT PRIMARY KEY, highest REAL NOT NULL);
+CREATE TABLE IF NOT EXISTS names (key TEXT PRIMARY KEY, text TEXT NOT NULL, device TEXT NOT NULL, swarm BLOB NOT NULL);
 CREATE TABLE IF NOT EXISTS steps (count INTEGER NOT NULL);
 INSERT INTO steps SELECT 0 WHERE NOT EXISTS (SELECT * FROM steps);
 """
@@ -162,6 +163,20 @@ class GatewayMemory(SqliteStoreBase):
             self._total = self._census = None
         with self._mutex:
             self._db.executescript("VACUUM; PRAGMA wal_checkpoint(TRUNCATE);")
+
+    # Names
+
+    def agree_on_names(
+        self, swarm: bytes, revoked: Collection[str], device: str, names: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Keep those of a device's names that no other device of `swarm` has stated, and return all that are kept."""
+        with self._transaction() as db:
+            for source, its_swarm in db.execute("SELECT device, swarm FROM names").fetchall():
+                if source in revoked or its_swarm != swarm:
+                    db.execute("DELETE FROM names WHERE device = ?", (source,))
+            rows = [(key, text, device, swarm) for key, text in names.items()]
+            db.executemany("INSERT OR IGNORE INTO names VALUES (?, ?, ?, ?)", rows)
+            return dict(db.execute("SELECT key, text FROM names"))
 
     # Uploads
 
