@@ -42,6 +42,7 @@ def check_in_by_turns(devices, size, cycles, train_device):
 
 @pytest.mark.parametrize("devices", [6, 30, 100])
 @pytest.mark.parametrize("speed", [0.2, 1])
+@pytest.mark.integration
 def test_devices_that_report_in_a_fixed_order_reach_their_mean(devices, speed):
     targets = np.random.default_rng(0).normal(5, 3, (devices, 4)).astype(np.float32)
     model = check_in_by_turns(devices, 4, 25, lambda device, start: start + speed * (targets[device] - start))

@@ -31,6 +31,8 @@ from tests.peer.swarm_support import START
 from tests.peer.test_score_exchange import ROBUST, Scripted, choose, train
 from tests.quick_swarm import WEIGHT, open_quick_swarm
 
+pytestmark = pytest.mark.integration
+
 ARCHIVE = Path(__file__).parents[2] / "interop/released/gain_sums/1"
 LOSS = Metric("loss", False, None, 0.0, "sum")
 CENTER = [0.713579, 0.312457, 0.653197]
@@ -299,7 +301,6 @@ def test_an_invalid_masked_gain_is_refused(fields):
         decode_score_comparison(encode_cbor_list(["score", 7, 3, bytes(8), 1, bytes(8), *fields]))
 
 
-@pytest.mark.integration
 async def test_real_peers_choose_by_the_sum(tmp_path):
     async with open_swarm(tmp_path, SITES, real_layers=True, settings=None) as (swarm, learners):
         best, latest = await train(swarm, learners)
@@ -324,7 +325,6 @@ with SwarmCallback(weights=weights, weight=10, evaluate=evaluate) as callback:
 """
 
 
-@pytest.mark.integration
 def test_the_simulation_of_a_new_project_chooses_by_the_sum(tmp_path):
     assert swarmp2p(tmp_path, "new", "project", "--for", "numpy") == 0
     (tmp_path / "project/program/train.py").write_text(SCRIPT)

@@ -29,6 +29,8 @@ from tests.peer.memory_swarm_support import NAMES, PATIENT
 from tests.peer.swarm_support import START, Average
 from tests.quick_swarm import open_quick_swarm
 
+pytestmark = pytest.mark.integration
+
 
 class Scripted(Average):
     """The model of round n holds n, and scores `scores[n - 1]`."""
@@ -133,7 +135,6 @@ async def test_a_member_with_a_huge_loss_is_left_out_and_told_once(tmp_path, cap
     assert caplog.text.count("validation data of member 1 is many times") == 1
 
 
-@pytest.mark.integration
 def test_each_member_is_told_which_model_is_clearly_worse_on_its_own_data(tmp_path, caplog):
     scores = {"north": [0.5, 0.9, 0.6], "south": [0.5, 0.7, 0.8], "east": [0.5, 0.8, 0.77]}
     learners = {name: Scripted(own) for name, own in scores.items()}
@@ -161,7 +162,6 @@ def test_an_archived_comparison_is_read_only_for_its_own_models(tmp_path):
     assert explain_worse_model(tmp_path, b"\1" * 32, b"\2" * 32) == ""
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("report", "min_delta", "kept"), [("metric", 0, [4, 6]), ("metric", 0.02, [3, 5]), ("votes", 0.02, [3, 5])]
 )
@@ -172,7 +172,6 @@ async def test_unchanged_members_accept_a_better_model_for_another_and_stop_on_t
     assert await choose(tmp_path, scores, report=report, min_delta=min_delta, patience=2) == kept
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("step", "senders"), [(0, 5), (0.01, 4)])
 async def test_beyond_the_selected_senders_a_member_speaks_only_if_they_cannot_decide(
     tmp_path, monkeypatch, step, senders
@@ -203,7 +202,6 @@ async def test_beyond_the_selected_senders_a_member_speaks_only_if_they_cannot_d
     assert len(heard) == senders
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("report", ["metric", "votes"])
 def test_a_simulation_hears_the_last_of_twenty_members(report):
     scores = [[0.9] * 4] * 19 + [[0.5, 0.8, 0.7, 0.9]]
@@ -213,14 +211,12 @@ def test_a_simulation_hears_the_last_of_twenty_members(report):
     assert (history.best_round, len(history.rounds)) == (2, 3)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("report", ["metric", "votes"])
 async def test_an_early_record_of_one_member_does_not_block_later_models(tmp_path, report):
     scores = [[0.5, 0.9, 0.4, 0.6], [0.5, 0.4, 0.9, 0.6]]
     assert await choose(tmp_path, scores, report=report, **ROBUST) == [4, 4]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("report", ["metric", "votes"])
 async def test_a_member_with_a_perfect_score_blocks_neither_its_partner_nor_the_stop(tmp_path, report):
     scores = [[1.0] * 7, [0.4, 0.5, 0.7, 0.6, 0.6, 0.6, 0.6]]
@@ -280,7 +276,6 @@ class Softmax:
         self.w = np.array(weights["w"])
 
 
-@pytest.mark.integration
 async def test_on_skewed_digits_the_best_model_is_as_good_as_the_latest(tmp_path):
     x, y = load_digits(return_X_y=True)
     x = (x / 16).astype(np.float32)

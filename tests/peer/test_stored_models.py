@@ -22,6 +22,8 @@ from tests.peer.guest_support import real_peers
 from tests.peer.hosting.homes import Homes
 from tests.quick_swarm import open_quick_swarm
 
+pytestmark = pytest.mark.integration
+
 BEST = 1.5
 """The weights after one merge of steps of 0.25 and 0.75."""
 
@@ -128,7 +130,6 @@ async def test_a_damaged_latest_model_does_not_enter_the_next_merge(tmp_path):
             assert values((await anext(north.models())).weights) == {2.5}
 
 
-@pytest.mark.integration
 @real_peers
 def test_a_damaged_best_model_does_not_enter_the_merge_after_early_stopping(tmp_path, chain_url):
     terms = {"members": 2, "rounds": 50, "patience": 1, "metric": "loss", "rpc": chain_url}

@@ -131,6 +131,7 @@ def partner(founder):
 
 
 @pytest.mark.parametrize("stage", [Stage.LINEAR, Stage.FINISHED])
+@pytest.mark.integration
 def test_a_site_that_runs_again_hears_of_the_next_fit(current_founder, stage, monkeypatch, capsys):
     partner = ProjectDir(current_founder.path.parents[1] / "partner/heart")
     monkeypatch.setattr(run, "run_peer_for_home", lambda *_: None)

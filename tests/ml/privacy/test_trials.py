@@ -14,7 +14,7 @@ from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 from swarmp2p.ml.privacy.run_share import spent_epsilon
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_memory_swarm
 
-pytestmark = pytest.mark.usefixtures("coarse_accounting")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("coarse_accounting")]
 
 ROWS, DELTA = torch.arange(160.0).view(80, 2) / 160, 1e-4
 TERMS = {"rounds": 2, "sync_interval": 2}
@@ -105,7 +105,7 @@ def test_a_trial_neither_spends_nor_needs_the_real_budget(train, budget, steps):
     assert (spent(budget, "north"), spent(budget, "south")) == (0, before)
 
 
-@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.integration)])
+@pytest.mark.parametrize("processes", [1, 2])
 def test_saving_a_simulated_model_charges_the_real_budget_once(budget, tmp_path, processes):
     def run():
         return simulate(lambda rows: private_learner(budget, rows), ROWS, members=2, processes=processes, **TERMS)
