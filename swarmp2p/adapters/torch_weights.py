@@ -38,7 +38,7 @@ from swarmp2p.adapters.torch_distributed import (
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 from swarmp2p.adapters.torch_frozen import describe_frozen_base, fingerprint_tensors
 from swarmp2p.adapters.torch_labels import find_dataset_classes, find_output_weight
-from swarmp2p.adapters.torch_master_weights import MasterWeights
+from swarmp2p.adapters.torch_master_weights import MasterWeights, OverwriteCheck
 from swarmp2p.adapters.torch_modes import preserving_buffers, preserving_modes
 from swarmp2p.adapters.torch_names import TensorNames, tensors_by_shared_name, to_shared_name
 from swarmp2p.adapters.torch_non_iid_methods import TRAINING_METHOD_CLASSES, FedAvg, find_local_tensors
@@ -161,6 +161,7 @@ class TorchModel:
         self._dataset_classes = find_dataset_classes(dataset)
         self._steps = OptimizerStepObserver()
         self._masters = MasterWeights()
+        self._overwrite_check = OverwriteCheck()
         self._shared_names: dict[str, str] = {}
         self._set_method(method)
         if share is None:
@@ -182,6 +183,7 @@ class TorchModel:
         shared = {name: each for name, each in named.find_parameters().items() if each.requires_grad and name in names}
         self.method = method
         self._trained_names = [names[shared_name] for shared_name in shared]
+        self._trained_parameters = [*shared.values()]
         self.by_method: FedAvg = (
             TorchAutoMethod(self._module, names.keys() - self._additions, self._masters, is_private=self._keeps_buffers)
             if method.name == "auto"
@@ -288,10 +290,13 @@ class TorchModel:
         """Yield each shared tensor with its name, on its device. Sharded tensors are gathered one at a time.
 
         Raises:
-            LearnerFailed: If a parameter that was left out as frozen has changed.
+            LearnerFailed: If a parameter that was left out as frozen has changed, or training overwrites merged models.
         """
         self._frozen_check.check()
-        self._masters.find(self._steps.optimizer, self._module.parameters())
+        optimizers = self._steps.list_optimizers()
+        for optimizer in optimizers:
+            self._masters.find(optimizer, self._module.parameters())
+        self._overwrite_check.on_update(optimizers, self._module, self._masters, self._trained_parameters)
         state = self._module.state_dict()
         for shared_name, name in self._shared_names.items():
             yield shared_name, gather_tensor(state[name])
@@ -431,6 +436,7 @@ class TorchModel:
 
     def count_batch(self, steps: int) -> int:
         """Return the interval's optimizer steps after a batch that followed `steps`. A training loop calls this."""
+        self._overwrite_check.after_batch()
         return self._steps.count_batch(steps)
 
     def find_trained_model(self) -> object:
@@ -461,6 +467,7 @@ class TorchModel:
         self._steps.ignore_other_steps()
         self.by_method.before_training()
         self._masters.follow_parameters()
+        self._overwrite_check.before_training(self._steps.list_optimizers())
 
     def _load_state(self, tensors: Mapping[str, Any]) -> None:
         """Load a part of the state dict."""

@@ -3,14 +3,21 @@
 import sys
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable
 from functools import cache
 from typing import Any
+
+MAX_OPTIMIZERS_PER_BATCH = 8
 
 
 class _ThreadSteps(threading.local):
     count = 0
     last_optimizer: weakref.ref[Any] | None = None
+
+    def __init__(self) -> None:
+        self.switches: deque[tuple[int, weakref.ref[Any]]] = deque(maxlen=MAX_OPTIMIZERS_PER_BATCH)
+        """The latest steps whose optimizer differed from that of the step before, each with its number."""
 
 
 steps = _ThreadSteps()
@@ -25,6 +32,7 @@ def _count_step(optimizer: object, *_: object) -> None:
         steps.count += 1
         if steps.last_optimizer is None or steps.last_optimizer() is not optimizer:
             steps.last_optimizer = weakref.ref(optimizer)
+            steps.switches.append((steps.count, steps.last_optimizer))
             _used_optimizers[id(optimizer)] = optimizer
 
 
