@@ -246,10 +246,10 @@ class TorchModel:
         names -= self._spectral_norms.vector_names
         state = self._module.state_dict()
         names |= {*map(to_shared_name, quantized_state(self._module, state))}
+        constants = {name: value for key, value in state.items() if (name := to_shared_name(key)) in names}
         return {
             name: value
-            for key, value in state.items()
-            if (name := to_shared_name(key)) in names
+            for name, value in (_find_non_persistent_buffers(self._module, tensors.values()) | constants).items()
             if not (CLASS_WEIGHTS_NAME.search(name) or is_excluded_by_name(name, self._share))
         }
 
@@ -676,22 +676,36 @@ def _find_tied_parameters(module: torch.nn.Module, shared_names: Collection[str]
     return {alias: name for alias, name in names.items() if alias != name}
 
 
+def _find_non_persistent_buffers(module: torch.nn.Module, saved: Iterable[torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Return the buffers that are not `saved` in the state dict, by name, except those that each site fills itself."""
+    skipped = {*map(id, (*saved, *_list_loss_buffers(module), *_list_normalization_buffers(module)))}
+    return {to_shared_name(path): buffer for path, buffer in module.named_buffers() if id(buffer) not in skipped}
+
+
 def _loss_buffer_names(module: torch.nn.Module) -> set[str]:
-    """Return the names of the buffers of loss functions. A layer with parameters, such as `NetWithLoss`, is a model."""
-    return TensorNames(module).collect_names(
+    return TensorNames(module).collect_names(_list_loss_buffers(module))
+
+
+def _list_loss_buffers(module: torch.nn.Module) -> list[torch.Tensor]:
+    """Return the buffers of loss functions. A layer with parameters, such as `NetWithLoss`, is a model."""
+    return [
         buffer
         for layer in module.modules()
         if isinstance(layer, _Loss) or type(layer).__name__.endswith(("Loss", "Criterion"))
         if layer is not module and next(layer.parameters(), None) is None
         for buffer in layer.buffers(recurse=False)
-    )
+    ]
 
 
 def _normalization_buffer_names(module: torch.nn.Module) -> set[str]:
-    """Return the names of the buffers that normalization layers update in training mode, even if they are frozen."""
-    return TensorNames(module).collect_names(
+    return TensorNames(module).collect_names(_list_normalization_buffers(module))
+
+
+def _list_normalization_buffers(module: torch.nn.Module) -> list[torch.Tensor]:
+    """Return the buffers that normalization layers update in training mode, even if they are frozen."""
+    return [
         buffer
         for layer in module.modules()
         if getattr(layer, "track_running_stats", False) or isinstance(layer, ScalerLayer)
         for buffer in layer.buffers(recurse=False)
-    )
+    ]

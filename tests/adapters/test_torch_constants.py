@@ -72,6 +72,18 @@ def test_another_precision_or_layout_is_no_difference(compare: Any, same: torch.
     assert not compare(with_buffer(same), with_buffer(VALUES.bfloat16().float()))
 
 
+def test_a_non_persistent_buffer_is_compared_unless_it_is_personal(compare: Any) -> None:
+    def make(values: torch.Tensor) -> nn.Module:
+        model = nn.ModuleDict({"head": nn.Linear(2, 1), "loss": nn.MSELoss()})
+        model["loss"].register_buffer("margins", torch.rand(3), persistent=False)
+        model.register_buffer("projection", values, persistent=False)
+        return model
+
+    assert "constant tensor projection, which" in compare(make(VALUES), make(-VALUES), None)
+    assert not compare(make(VALUES), make(VALUES.clone()), None)
+    assert not compare(make(VALUES), make(-VALUES), "!projection")
+
+
 def test_buffers_that_may_differ_are_not_compared(compare: Any) -> None:
     assert not compare(with_buffer(VALUES), with_buffer(-VALUES), "!projection")
     assert not compare(with_buffer(VALUES, "class_weights"), with_buffer(-VALUES, "class_weights"))
