@@ -66,6 +66,8 @@ _log = logging.getLogger(__name__)
 
 SAMPLED_VALUES_PER_PARAMETER = 256
 CLASS_WEIGHTS_NAME = re.compile(r"(class|pos|loss)_?weights?$")
+QUEUE_NAME = re.compile(r"(^|_)queue\d*(_|$)")
+"""The name of a buffer with the latest examples' embeddings or of its pointer, as `queue` and `queue_ptr` in MoCo."""
 
 
 class TorchModel:
@@ -151,9 +153,9 @@ class TorchModel:
         self._omits_aliases = share is None or share == "trainable"  # Patterns and functions are taken literally.
         self._shares_trainable = share == "trainable"
         unnamed = selected.difference(share if isinstance(share, list) else ())
-        self._loss_buffers = set() if callable(share) else _loss_buffer_names(inner) & unnamed
+        self._local_buffers = set() if callable(share) else _local_buffer_names(inner) & unnamed
         """The buffers that stay local, unless the swarm's model has them."""
-        self._unchecked_settings = (_loss_buffer_names(inner) | {*filter(CLASS_WEIGHTS_NAME.search, tensors)}) & (
+        self._unchecked_settings = (_local_buffer_names(inner) | {*filter(CLASS_WEIGHTS_NAME.search, tensors)}) & (
             unnamed - trainable
         )
         """The tensors that seem to hold this site's settings, until a model has been loaded."""
@@ -205,7 +207,7 @@ class TorchModel:
         self._received_buffers: dict[str, torch.Tensor] = {}
         """The buffers that are submitted as they were when the swarm's model was loaded."""
         self._frozen_check = self._create_frozen_check(local)
-        own_settings = {*_loss_buffer_names(self._module), *filter(CLASS_WEIGHTS_NAME.search, self._buffer_names())}
+        own_settings = {*_local_buffer_names(self._module), *filter(CLASS_WEIGHTS_NAME.search, self._buffer_names())}
         self._personal = PersonalTensors(self._module, {*names, *own_settings})
         self._description = self._discover_description(local)
 
@@ -242,7 +244,7 @@ class TorchModel:
             if not isinstance(tensor, torch.nn.Parameter)
             or (includes_base and tensor.is_floating_point() and ".original_module." not in name)
         }
-        names -= _normalization_buffer_names(self._module) | _loss_buffer_names(self._module)
+        names -= _normalization_buffer_names(self._module) | _local_buffer_names(self._module)
         names -= self._spectral_norms.vector_names
         state = self._module.state_dict()
         names |= {*map(to_shared_name, quantized_state(self._module, state))}
@@ -255,7 +257,7 @@ class TorchModel:
 
     def _create_frozen_check(self, local: Collection[str]) -> FrozenTensorCheck:
         tensors = tensors_by_shared_name(self._module)
-        exempt = {id(tensors[name]) for name in {*self._shared_names, *_loss_buffer_names(self._module)} & {*tensors}}
+        exempt = {id(tensors[name]) for name in {*self._shared_names, *_local_buffer_names(self._module)} & {*tensors}}
         exempt |= {id(tensors[name]) for name in self._spectral_norms.vector_names}
         # An embedding with `max_norm` rescales its rows on use, with the same result at every site.
         exempt |= {
@@ -303,7 +305,7 @@ class TorchModel:
 
     def describe_weights(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Return copies of the shared `tensors` as an update, with metadata and the training method's own tensors."""
-        optional = {*self._statistics.names, *self._aliases, *self._loss_buffers, *self._additions}.intersection(
+        optional = {*self._statistics.names, *self._aliases, *self._local_buffers, *self._additions}.intersection(
             tensors
         )
         optional |= self.by_method.optional_names
@@ -315,8 +317,8 @@ class TorchModel:
         weights.metadata |= self._description.metadata
         if self._aliases and self._omits_aliases:
             weights.metadata[TIED_TENSORS_METADATA_KEY] = json.dumps(self._aliases, sort_keys=True)
-        if self._loss_buffers:
-            weights.metadata[LOCAL_TENSORS_METADATA_KEY] = json.dumps(sorted(self._loss_buffers))
+        if self._local_buffers:
+            weights.metadata[LOCAL_TENSORS_METADATA_KEY] = json.dumps(sorted(self._local_buffers))
         return weights
 
     def shard_tensors(self, tensors: Iterable[tuple[str, Any]]) -> dict[str, Any]:
@@ -361,7 +363,7 @@ class TorchModel:
         self._uses_wrapped_names = self._accepts_wrapped_names and has_wrapped_names(weights)
         weights = self._without_wrapped_names(weights)
         names = {shared_name: name for shared_name, name in self._shared_names.items() if shared_name in weights}
-        required = self._shared_names.keys() - self._statistics.names - self._aliases.keys() - self._loss_buffers
+        required = self._shared_names.keys() - self._statistics.names - self._aliases.keys() - self._local_buffers
         required -= self._additions
         expected = names.keys() | required | self.by_method.extra_names
         if mismatched := sorted((weights.keys() ^ expected) - self.by_method.optional_names):
@@ -582,7 +584,7 @@ def save_initial_model(
     The file holds the shared tensors of the model's `state_dict` and lists its buffers, such as the running statistics
     of batch normalization. Buffers are not trained, so merge rules with momentum only average them, and compression
     leaves them unchanged. A parameter with several names (tied weights) is stored once, unless `share` is a pattern or a
-    function. The buffers of a loss, such as class weights, are left out.
+    function. The buffers of a loss, such as class weights, and queues of examples are left out.
 
     If the model is sharded with FSDP2, every rank must call this function, and rank 0 writes the file.
 
@@ -678,23 +680,28 @@ def _find_tied_parameters(module: torch.nn.Module, shared_names: Collection[str]
 
 def _find_non_persistent_buffers(module: torch.nn.Module, saved: Iterable[torch.Tensor]) -> dict[str, torch.Tensor]:
     """Return the buffers that are not `saved` in the state dict, by name, except those that each site fills itself."""
-    skipped = {*map(id, (*saved, *_list_loss_buffers(module), *_list_normalization_buffers(module)))}
+    skipped = {*map(id, (*saved, *_list_local_buffers(module), *_list_normalization_buffers(module)))}
     return {to_shared_name(path): buffer for path, buffer in module.named_buffers() if id(buffer) not in skipped}
 
 
-def _loss_buffer_names(module: torch.nn.Module) -> set[str]:
-    return TensorNames(module).collect_names(_list_loss_buffers(module))
+def _local_buffer_names(module: torch.nn.Module) -> set[str]:
+    return TensorNames(module).collect_names(_list_local_buffers(module))
 
 
-def _list_loss_buffers(module: torch.nn.Module) -> list[torch.Tensor]:
-    """Return the buffers of loss functions. A layer with parameters, such as `NetWithLoss`, is a model."""
+def _list_local_buffers(module: torch.nn.Module) -> list[torch.Tensor]:
+    """Return the buffers that belong to one site: those of loss functions, and queues of its examples."""
     return [
         buffer
         for layer in module.modules()
-        if isinstance(layer, _Loss) or type(layer).__name__.endswith(("Loss", "Criterion"))
-        if layer is not module and next(layer.parameters(), None) is None
-        for buffer in layer.buffers(recurse=False)
+        for name, buffer in layer.named_buffers(recurse=False)
+        if QUEUE_NAME.search(name) or (layer is not module and _is_loss(layer))
     ]
+
+
+def _is_loss(layer: torch.nn.Module) -> bool:
+    """Return whether a layer is a loss function. One with parameters, such as `NetWithLoss`, is a model."""
+    is_named_so = isinstance(layer, _Loss) or type(layer).__name__.endswith(("Loss", "Criterion"))
+    return is_named_so and next(layer.parameters(), None) is None
 
 
 def _normalization_buffer_names(module: torch.nn.Module) -> set[str]:

@@ -137,3 +137,18 @@ def test_a_head_on_a_quantized_backbone_loads_and_saves_merged_weights(kind: str
         torch.testing.assert_close(loaded(x)[..., 0], features.sum(-1))
     assert not compare(model, on_quantized_backbone(kind), share)
     assert "constant tensor 0." in compare(model, on_quantized_backbone(kind, seed=1), share)
+
+
+def test_a_queue_of_examples_and_its_pointer_stay_at_their_site() -> None:
+    models = [nn.Linear(2, 2) for _ in range(2)]
+
+    def make(member: int) -> TorchLearner:
+        model = models[member]
+        model.register_buffer("queue", torch.randn(8))
+        model.register_buffer("queue_ptr", torch.zeros(1, dtype=torch.long))
+        model.register_buffer("queued_jobs_mean", torch.zeros(1))
+        return TorchLearner(model, [0], lambda _: model.queue_ptr.add_(2 + 2 * member), weight=20)
+
+    history = simulate(make, members=2, rounds=2, sync_interval=1)
+    assert history.final.keys() == {"weight", "bias", "queued_jobs_mean"}
+    assert [model.queue_ptr.item() for model in models] == [4, 8]
