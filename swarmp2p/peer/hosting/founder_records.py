@@ -150,7 +150,12 @@ class FounderRecords:
 
     def admit(self, issued: IssuedInvitationTicket) -> None:
         """Record that a ticket's holder has accepted the terms, so that its membership starts now."""
-        self.sign(build_admission(issued, int(self._now())))
+        admission = build_admission(issued, int(self._now()))
+        facts: list[Fact] = [admission]
+        limit = self.roster.current.weight_limits.get(admission.key, MAX_MEMBER_AGGREGATION_WEIGHT)
+        if issued.is_limit_ordered and issued.max_weight != limit:
+            facts.append(WeightLimit(self.next_id(), admission.key, issued.max_weight))
+        self.sign(*facts)
 
     def admit_founders(self, terms: Manifest) -> None:
         """Admit the founders of a new swarm with co-founders, who have used their tickets by signing its terms."""
@@ -237,8 +242,9 @@ class FounderRecords:
             tickets[name] = replace(tickets[name], used=False)
         if name in tickets:
             had_seat = tickets[name].seat or tickets[name].address in self.roster.current.seated
-            limit = self.roster.current.weight_limits.get(tickets[name].address or b"", tickets[name].max_weight)
-            tickets[name] = replace(tickets[name], seat=had_seat and self.has_validators, max_weight=limit)
+            tickets[name] = replace(tickets[name], seat=had_seat and self.has_validators)
+            if limit := self.roster.current.weight_limits.get(tickets[name].address or b""):
+                tickets[name] = replace(tickets[name], max_weight=limit, is_limit_ordered=True)
         issued = plan_ticket(tickets, name, self.has_validators, **options)
         self.sign(*revocations)
         return self.tickets.put(issued)
@@ -279,7 +285,7 @@ class FounderRecords:
                 )
             )
         elif issued is not None and not issued.used:
-            self.tickets.put(replace(issued, max_weight=int(limit)))
+            self.tickets.put(replace(issued, max_weight=int(limit), is_limit_ordered=True))
         else:
             raise ConfigError(
                 f"Cannot limit the weight of {name}, which has been revoked.", "Pass a present member's name."

@@ -60,6 +60,7 @@ def plan_ticket(
         int(options.get("max_weight") or (old or defaults).max_weight),
         last_day=current_unix_day() + int(options.get("ticket_days") or TICKET_VALIDITY_DAYS),
         seat=bool(seat),
+        is_limit_ordered=old is not None and old.is_limit_ordered,
         has_own_days=not seat and (options.get("days") is not None or bool(old and not old.seat and old.has_own_days)),
     )
 

@@ -49,6 +49,8 @@ class IssuedInvitationTicket(IssuedTicket):
     """Whether its holder runs a validator, in a swarm whose founder chooses them."""
     has_own_days: bool = False
     """Whether the inviter has stated `days`, which rules out automatic renewal."""
+    is_limit_ordered: bool = False
+    """Whether `max_weight` is from an order, so that a larger weight counts as that limit instead of being refused."""
     is_revoked: bool = False
     """Whether the roster refuses the ticket and its holder. This is not stored."""
 
