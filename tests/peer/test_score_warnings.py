@@ -51,11 +51,13 @@ def test_noise_and_overfitting_are_not_reported(metric, scores, caplog):
     assert caplog.messages == []
 
 
-def watch_outvoted_member(metric, scores, rescored=None):
+def watch_outvoted_member(metric, scores, rescored=None, partial=()):
     """Every model becomes the best. `rescored` has the best model's new scores by round, after a change of data."""
     monitor = ScoreMonitor(metric)
     for round_, score in enumerate(scores[1:], 2):
-        monitor.add(round_, score, round_ - 1, (rescored or {}).get(round_, scores[round_ - 2]))
+        monitor.add(
+            round_, score, round_ - 1, (rescored or {}).get(round_, scores[round_ - 2]), is_partial=round_ in partial
+        )
 
 
 @pytest.mark.parametrize(
@@ -85,6 +87,21 @@ def test_a_biased_member_of_a_slow_swarm_is_warned_only_once_its_score_has_settl
     watch_outvoted_member(LOSS, [*losses, 11, 14, 14, 14])
     (warning,) = caplog.messages
     assert "is 14, against 8." in warning
+
+
+@pytest.mark.parametrize("first_round_away", [3, 9])
+def test_a_model_that_was_merged_without_a_large_site_is_no_reference(first_round_away, caplog):
+    """The loss at a small site falls while the large one is away, and then returns to its usual level."""
+    away = range(first_round_away, 13)
+    losses = [1.0] * (first_round_away - 1) + [0.2] * len(away) + [0.4, 0.6, 0.8, 0.9, 1.0, 1.0, 1.0]
+    watch_outvoted_member(LOSS, losses, partial=away)
+    assert caplog.messages == []
+
+
+def test_a_large_site_that_returns_with_wrong_labels_is_compared_with_the_time_before(caplog):
+    watch_outvoted_member(LOSS, [1.0] * 8 + [0.2] * 4 + [0.8, 1.3, 1.8, 2.0, 2.0], partial=range(9, 13))
+    (warning,) = caplog.messages
+    assert "is 1.8, against 1." in warning
 
 
 def test_harder_data_is_no_collapse(caplog):

@@ -45,7 +45,11 @@ from swarmp2p.peer.state.model_files import (
     require_matching_learner,
     save_learner_weights,
 )
-from swarmp2p.peer.status.score_warnings import MERGES_BEFORE_LOCAL_MODEL_EVALUATION, warn_if_merged_model_much_worse
+from swarmp2p.peer.status.score_warnings import (
+    MERGES_BEFORE_LOCAL_MODEL_EVALUATION,
+    lacks_large_site,
+    warn_if_merged_model_much_worse,
+)
 from swarmp2p.peer.training.scoring import may_have_changed_weights
 from swarmp2p.peer.training.turn import MemberTurn, Mixing, MixingInputs, Overlap, count_overlap_batches
 
@@ -484,7 +488,16 @@ class ModelLoader:
             line = self._line.state
             number = ctx.training_round(view.head_round)
             best = line.best_score.of(view.best)
-            line.monitor.add(view.head_round, metric, view.best_round, best, number=number, best_model=view.best)
+            is_partial = lacks_large_site(view)
+            line.monitor.add(
+                view.head_round,
+                metric,
+                view.best_round,
+                best,
+                number=number,
+                best_model=view.best,
+                is_partial=is_partial,
+            )
             await keep_good_model(ctx, line.monitor)
             finding = line.best_score.record(head, metric, view.best)
             if stored is not None and finding.gain is None:  # The earlier run knew more.

@@ -7,6 +7,7 @@ from itertools import pairwise
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.control.terms.metric_direction import describe_reversed_direction
 from swarmp2p.core.best_model import score_gain
+from swarmp2p.core.chain_view import View
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.files.good_model import LastGoodModel
 
@@ -30,6 +31,8 @@ MIN_SCORES_BEFORE_COLLAPSE = 3
 """The number of positive scores that suffices. A loss needs all remembered ones, to have a range."""
 NEGLIGIBLE_DECLINE = 0.01
 """The relative decline from one best model to the next below which a member's score has settled."""
+LARGE_SITE_SHARE = 1 / 3
+"""The share of the members' weight beyond which one site's absence moves the model toward the others' data."""
 MERGES_BEFORE_LOCAL_MODEL_EVALUATION = 10
 """The number of merges after which the learner's local model is validated once, for comparison.
 
@@ -43,6 +46,13 @@ def is_clearly_worse(score: float, reference: float, metric: Metric, largest_mag
     if metric.maximize and reference > 0:
         return drop > CLEAR_DROP * max(1.0, reference)
     return drop > max(CLEAR_LOSS_INCREASE * abs(reference), NEGLIGIBLE_LOSS * largest_magnitude)
+
+
+def lacks_large_site(view: View) -> bool:
+    """Return whether the latest merge has left out a member with a large share of the weight."""
+    members = [member for member in view.members if member.status.enrolled]
+    absent = [member.weight for member in members if not view.included >> member.index & 1]
+    return max(absent, default=0) > LARGE_SITE_SHARE * sum(member.weight for member in members)
 
 
 class ScoreMonitor:
@@ -63,7 +73,9 @@ class ScoreMonitor:
         self._scores_by_round: dict[int, float | None] = {}
         """The scores of the best and of the latest model, as of the previous round."""
         self._settling_score: float | None = None
-        """The best model's last score, during the first rounds and for as long as it has kept falling since."""
+        """The best model's last score, while that model was provisional and for as long as it has kept falling since."""
+        self._partial_rounds: set[int] = set()
+        """The rounds in `_scores_by_round` whose merges have left out a large site."""
         self.peak: LastGoodModel | None = None
         self.has_collapsed = False
         if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
@@ -91,6 +103,7 @@ class ScoreMonitor:
         *,
         number: int = 0,
         best_model: Digest = b"",
+        is_partial: bool = False,
     ) -> None:
         """Record the score of a round's merged model, and warn about it if necessary.
 
@@ -102,11 +115,16 @@ class ScoreMonitor:
                 has changed, and the model has not collapsed.
             number: The round as people read it, if that differs from `round_`.
             best_model: The digest of the swarm's best model.
+            is_partial: The result of `lacks_large_site` for this round.
         """
-        if self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
+        has_site_returned = not is_partial and max(self._scores_by_round, default=0) in self._partial_rounds
+        if not has_site_returned and self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
             self._warn_of_collapse(number or round_, score)
         self._check_best_model(best_model, best_round, best, is_early=(number or round_) <= REMEMBERED_SCORES)
         self._scores_by_round = {best_round: best, round_: score}
+        self._partial_rounds &= {best_round}
+        if is_partial:
+            self._partial_rounds.add(round_)
         self._scores.append(score)
         self._largest_magnitude = max(self._largest_magnitude, abs(score))
 
@@ -138,7 +156,8 @@ class ScoreMonitor:
         """Warn if the others have outvoted this member until the best model is far worse here than an earlier one was.
 
         The first models do not count, because one that has not yet learned the other sites' classes can suit a biased site.
-        Nor do the next ones while the score falls from each to the next, as it does in a swarm that learns slowly.
+        The same goes for those that were merged without a large site, so the peak from before its absence stays.
+        Nor do the next ones count while the score falls from each to the next, as it does in a swarm that learns slowly.
         """
         peak = self.peak
         if self.has_collapsed and peak is not None:
@@ -159,11 +178,11 @@ class ScoreMonitor:
             self.has_collapsed = True
             return
         has_same_data = best == earlier_score
-        is_settling = is_early or self._keeps_falling(best)
+        is_settling = is_early or best_round in self._partial_rounds or self._keeps_falling(best)
         self._settling_score = best if is_settling else None
-        if best is None or is_settling:
-            self.peak = None
-        elif peak is None or not has_same_data or self._gain(best, peak.score) >= 0:
+        if best is None or is_early or not has_same_data:
+            self.peak = peak = None
+        if best is not None and not is_settling and (peak is None or self._gain(best, peak.score) >= 0):
             self.peak = LastGoodModel(model, best_round, best)
 
     def _keeps_falling(self, best: float | None) -> bool:
