@@ -199,7 +199,9 @@ def plan_return(
         round_ = next((each.round for each in same if roster.first_part(each.contract) == first), 0)
         initial = EarlierModel(digest, number, MergeTally(uncounted_merges=number), round_)
     origin = plan.origin if initial.digest == plan.initial.digest else replace(plan.origin, ancestors="")
-    return replace(plan, origin=origin, earlier=replace(plan.earlier, initial=initial, best=initial, needs_vote=False))
+    # If nobody validates, nothing could ever replace a best model, so the latest one has to keep standing in for it.
+    best = None if plan.earlier.best is None else initial
+    return replace(plan, origin=origin, earlier=replace(plan.earlier, initial=initial, best=best, needs_vote=False))
 
 
 def _inherit_model(

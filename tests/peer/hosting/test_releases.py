@@ -184,6 +184,25 @@ def test_after_a_revocation_one_rollback_removes_what_wrong_labels_have_taught(t
             peers["east"].close()
 
 
+def test_a_swarm_without_validation_ends_with_its_latest_model_after_a_rollback(tmp_path):
+    learner = CountingLearner(1, limit=1)
+    learner.evaluate = lambda: None
+    with Homes(tmp_path) as homes:
+        founder = homes.create(learner, members=1, rounds=4, sync_interval=1)
+        homes.wait_for(1, "founder")
+        founder.release("v1")
+        learner.limit = 2
+        homes.wait_for(2, "founder")
+        learner.limit = 0
+        founder.roll_back("v1")
+        homes.wait_for(1, "founder")
+        wait_until(lambda: [order.state for order in founder.orders()] == ["done"])
+        learner.limit = 9
+        result = founder.run()
+    assert (result.best, result.is_best_judged) == (result.head, False)
+    assert load_weights(tmp_path / "founder")["rounds"] == 3
+
+
 def test_a_running_app_gets_tickets_and_weight_limits_from_its_home(tmp_path):
     learners = [CountingLearner(site, limit=1) for site in (1, 3)]
 
