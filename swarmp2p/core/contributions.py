@@ -15,7 +15,7 @@ from swarmp2p.core.types import Address
 
 TrainingRole: TypeAlias = Literal[
     "trains", "finished", "evaluates", "unchanged", "no_data", "few_rows", "observes", "left", "absent", "limited",
-    "few_steps",
+    "few_steps", "gateway",
 ]  # fmt: skip
 
 UNWEIGHTED_RULES = frozenset({"coordinate_median", "trimmed_mean", "krum", "multi_krum"})
@@ -33,6 +33,7 @@ _ROLE_DESCRIPTIONS: Mapping[TrainingRole, str] = {
     "left": "no longer a member",
     "absent": "never joined",
     "limited": "most updates scaled down since round {}",
+    "gateway": "a gateway of light devices",
     "few_steps": "too few optimizer steps",  # Only stored records have this role.
 }
 
@@ -84,8 +85,8 @@ class Contribution:
     A replaced device and its replacement divide one such fraction by the lengths of their memberships.
     """
     role: TrainingRole
-    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "few_rows", "limited", "observes", "left" and
-    "absent".
+    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "few_rows", "limited", "gateway", "observes",
+    "left" and "absent".
     """
     since_round: int | None
     """The contract's number for the first round in that role, if the member does not train and the round is known."""

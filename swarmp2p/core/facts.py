@@ -197,7 +197,7 @@ def _take_role(view: View, store: LocalState, author: Member, status: MemberStat
     has_finished = status.is_finished and status.round == view.round and view.phase is not Phase.STOPPED
     is_new_sender = False
     if role is not None and role.until <= view.round + MAX_ROUNDS_APART:
-        if author.address != store.me and role.role not in ("observes", "no_data"):
+        if author.address != store.me and role.role not in ("observes", "no_data", "gateway"):
             is_new_sender = author.owner not in store.role_senders
             store.role_senders.add(author.owner)
         store.roles[author.owner] = role

@@ -40,7 +40,7 @@ MAX_VISIBLE_MEMBERS = 12
 """The largest number of members that the page shows all at once."""
 MEDIAN_DURATION_WINDOW_ROUNDS = 50
 """The number of recent rounds over which the median duration of a round is taken."""
-_ROLES_WITHOUT_UPDATES = ("finished", "evaluates", "no_data", "few_rows")
+_ROLES_WITHOUT_UPDATES = ("finished", "evaluates", "no_data", "few_rows", "gateway")
 """The roles in which a member misses rounds although it is present."""
 _RETURNS = ("rolled_back", "reopened")
 """The kinds of events that make an earlier model the latest one."""

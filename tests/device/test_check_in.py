@@ -9,6 +9,7 @@ from hashlib import sha256
 import numpy as np
 import pytest
 
+from interop.support.cli_runner import run_in_process, wait_until
 from swarmp2p import (
     BlockingSwarmPeer,
     ConfigError,
@@ -196,6 +197,10 @@ def test_either_of_two_gateways_can_merge_alone(tmp_path, stack):
             fleet.check_in("first", Shift(change))
         before = fleet.gateway.next_model()
     assert (fleet.train_round({name: Shift(2) for name in "abc"}) > before + 1).all()
+    fleet.train_round({name: Shift(3) for name in "abc"})
+    wait_until(lambda: "second: in 1 of 3 merges" in run_in_process(tmp_path, "status", "--home", "gateway"))
+    status = run_in_process(tmp_path, "status", "--home", "gateway")
+    assert (status.count("a gateway of light devices"), "mostly missing" in status) == (2, False)
 
 
 def test_a_reader_gets_merged_models_and_releases_in_a_swarm_without_gateways(tmp_path, stack):

@@ -318,6 +318,7 @@ _STATED_ROLES: tuple[TrainingRole, ...] = (
     "observes",
     "limited",
     "few_rows",
+    "gateway",
 )
 _BYTE_CODEC = _int_field_codec(255)
 _COUNTER_CODEC = _int_field_codec(2**32 - 1)

@@ -74,6 +74,8 @@ class RoleKeeper:
         if not self._site.trains:
             return "observes", None
         capabilities = self._site.learner.capabilities
+        if capabilities.combines_updates:  # If it is lost, its devices take their data to another gateway.
+            return "gateway", None
         if capabilities.only_evaluates:
             # A table's fit counts a site's patients before it asks whether the site takes part. That is no training.
             return "evaluates", 1 if capabilities.manages_rounds else None
