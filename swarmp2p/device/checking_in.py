@@ -15,7 +15,7 @@ from safetensors.numpy import load
 
 from swarmp2p.common.file_names import DEVICE_MODEL_FILE, DEVICE_START_FILE
 from swarmp2p.common.user_code import call_user_code, shares_statistics
-from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
+from swarmp2p.core.errors import ConfigError, InvalidUpdate, PeerUnreachable, SchemaMismatch
 from swarmp2p.device.client import DeviceClient
 from swarmp2p.device.differences import Arrays, as_arrays, encode_difference, flatten
 from swarmp2p.device.home import DeviceHome, read_device_ticket
@@ -144,14 +144,26 @@ def _train(client: DeviceClient, learner: "Learner", path: Path) -> CheckIn:
         )
     call_user_code(lambda: _count_rows(learner))
     client.upload()
-    description = client.download(START_ROUTE, path)
+
+    def accept(file: Path) -> None:
+        model = CheckIn(file).load_weights()
+        _require_names_of_other_devices(client, learner, model)
+        _load_into(learner, model)
+
+    description = client.download(START_ROUTE, path, accept)
     result = _describe(path, description.head)
-    start = result.load_weights()
-    _require_names_of_other_devices(client, learner, start)
-    _load_into(learner, start)
+    if result.has_ended:  # The final model may be an earlier and better one than the last.
+        final = path.with_name(DEVICE_MODEL_FILE)
+        try:
+            client.download(MODEL_ROUTE, final, accept, which="")
+        except PeerUnreachable as error:
+            problem = f"The training has ended, but this device lacks the final model. {error.args[0]}"
+            raise PeerUnreachable(problem, error.hint) from None
+        return replace(result, path=final)
     rows = call_user_code(lambda: _count_rows(learner))  # The model may decide which rows are usable.
-    if result.has_ended or rows < MIN_ROWS:
+    if rows < MIN_ROWS:
         return result
+    start = result.load_weights()
     interval = description.get("interval", int)
     try:
         call_user_code(lambda: learner.train(interval))

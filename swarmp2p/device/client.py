@@ -131,15 +131,21 @@ class DeviceClient:
 
     # Downloads
 
-    def download(self, route: str, path: Path, **head: Any) -> Message:
-        """Replace `path` with the model that a route offers, unless it has that one, and return its description."""
-        answer = self._exchange(lambda connection: self._download(connection, route, path, head))
+    def download(self, route: str, path: Path, accept: Callable[[Path], object] | None = None, **head: Any) -> Message:
+        """Replace `path` with the model that a route offers, unless it has that one, and return its description.
+
+        `accept` gets the model's file first. If it raises an exception, `path` keeps the earlier model.
+        """
+        answer, file = self._exchange(lambda connection: self._download(connection, route, path, head))
+        if accept is not None:
+            accept(file)
+        os.replace(file, path)
         if answer.head.get("should_renew") and not self._has_asked_for_pass:
             with suppress(PeerUnreachable, DeviceRefusal):  # The pass is still valid for months.
                 self._fetch_pass()
         return answer
 
-    def _download(self, connection: Connection, route: str, path: Path, head: dict[str, Any]) -> Message:
+    def _download(self, connection: Connection, route: str, path: Path, head: dict[str, Any]) -> tuple[Message, Path]:
         file = next(path.parent.glob(f"{path.name}.*.part"), path)
         id_ = file.name.split(".")[-2] if file != path else _hash_file(path)
         held = file.stat().st_size if file.exists() else 0
@@ -158,13 +164,11 @@ class DeviceClient:
                     held += part.write(answer.payload)
             if held == size:
                 break
-        if file != path:
-            if _hash_file(file) != id_:
-                file.unlink(missing_ok=True)
-                raise ConnectionError("the model has arrived damaged")
-            os.replace(file, path)
+        if file != path and _hash_file(file) != id_:
+            file.unlink(missing_ok=True)
+            raise ConnectionError("the model has arrived damaged")
         self._store_servers(answer)
-        return answer
+        return answer, file
 
     # Uploads
 

@@ -88,16 +88,8 @@ def run_device(
 
 def _take_turn(ticket: str | None, home: Path, learner: Any, keep_model: Path | None, export: Path | None) -> CheckIn:
     result = check_in(ticket, home=home, learner=learner)
-    if result.has_ended:  # The final model may be an earlier and better one than the last.
-        try:
-            final = check_in(ticket, home=home)
-        except PeerUnreachable as error:
-            problem = f"The training has ended, but this device lacks the final model. {error.args[0]}"
-            raise PeerUnreachable(problem, error.hint) from None
-        for path in filter(None, (keep_model, export)):
-            _copy_model(final.path, path)
-    elif keep_model is not None:
-        _copy_model(result.path, keep_model)
+    for path in filter(None, (keep_model, export if result.has_ended else None)):
+        _copy_model(result.path, path)
     return result
 
 

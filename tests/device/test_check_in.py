@@ -20,6 +20,7 @@ from swarmp2p import (
     SchemaMismatch,
     check_in,
     load_merged_model,
+    load_weights,
 )
 from swarmp2p.common.identity import Key
 from swarmp2p.common.ticket_format import TicketFields
@@ -201,6 +202,36 @@ def test_either_of_two_gateways_can_merge_alone(tmp_path, stack):
     wait_until(lambda: "second: in 1 of 3 merges" in run_in_process(tmp_path, "status", "--home", "gateway"))
     status = run_in_process(tmp_path, "status", "--home", "gateway")
     assert (status.count("a gateway of light devices"), "mostly missing" in status) == (2, False)
+
+
+def test_a_device_keeps_its_model_until_its_learner_fits_the_next_experiment(tmp_path):
+    with ExitStack() as stack:
+        fleet = open_fleet(tmp_path, stack)
+        fleet.check_in("a", Shift(0, rows=0))
+        port = TicketFields.read(fleet.founder.device_ticket("a")).endpoints[0][1]
+    with ExitStack() as stack:
+        fleet = open_fleet(tmp_path, stack, 5, listen=f"127.0.0.1:{port}", experiment="wider")
+        fleet.gateway.next_model()
+        with pytest.raises(SchemaMismatch):
+            fleet.check_in("a", Shift(1))
+        assert load_weights(tmp_path / "a")["w"].size == TRUTH.size
+        assert fleet.check_in("a", Shift(1, 5)).has_uploaded
+        assert load_weights(tmp_path / "a")["w"].size == 5
+
+
+def test_a_device_ends_with_the_default_model_and_not_the_last_one(tmp_path, stack):
+    gateway = ObservedGateway()
+    gateway.evaluate = lambda: {"loss": abs(float(gateway.get_weights()["w"][0]) - 1)}
+    fleet = Fleet(
+        tmp_path, stack.enter_context(found_gateway(tmp_path / "gateway", gateway, rounds=2, metric="loss")), gateway
+    )
+    gateway.next_model()
+    best = fleet.train_round({name: Shift(1) for name in "abc"})
+    assert (fleet.train_round({name: Shift(5) for name in "abc"}) > best).all()
+    learner = Shift(0, rows=0)
+    wait_until(lambda: fleet.check_in("a", learner).has_ended)
+    for weights in (learner.weights, load_weights(tmp_path / "a")):
+        np.testing.assert_array_equal(weights["w"], best)
 
 
 def test_a_reader_gets_merged_models_and_releases_in_a_swarm_without_gateways(tmp_path, stack):
