@@ -35,7 +35,8 @@ def try_evaluation(evaluate: Callable[[], Any]) -> Any:
 def preview_evaluation(learner: Learner) -> Any:
     """Return the result of `try_evaluation` for a learner, or None if evaluating it would affect its training."""
     capabilities = LearnerCapabilities(learner)
-    if capabilities.has_stateful_evaluation:
+    # A gateway declares that only so that no earlier model is loaded, which this evaluation does not do.
+    if capabilities.has_stateful_evaluation and not capabilities.combines_updates:
         return None
     with preserving_weights(learner), (capabilities.evaluating or nullcontext)():
         return try_evaluation(learner.evaluate)

@@ -222,9 +222,7 @@ def test_a_device_keeps_its_model_until_its_learner_fits_the_next_experiment(tmp
 def test_a_device_ends_with_the_default_model_and_not_the_last_one(tmp_path, stack):
     gateway = ObservedGateway()
     gateway.evaluate = lambda: {"loss": abs(float(gateway.get_weights()["w"][0]) - 1)}
-    fleet = Fleet(
-        tmp_path, stack.enter_context(found_gateway(tmp_path / "gateway", gateway, rounds=2, metric="loss")), gateway
-    )
+    fleet = Fleet(tmp_path, stack.enter_context(found_gateway(tmp_path / "gateway", gateway, rounds=2)), gateway)
     gateway.next_model()
     best = fleet.train_round({name: Shift(1) for name in "abc"})
     assert (fleet.train_round({name: Shift(5) for name in "abc"}) > best).all()
