@@ -135,6 +135,15 @@ def test_a_few_missing_values_cost_the_later_model_unless_the_rows_are_aligned()
     assert judge(table, regression=linear(adjusted="smoker + age")) == {}
 
 
+@pytest.mark.parametrize("setting", [False, ["age"], True])
+def test_complete_cases_is_advised_only_if_it_can_change_the_rows(setting):
+    part = PATIENTS.index // 3 % 2 == 0
+    table = PATIENTS.assign(a=part, b=part & (PATIENTS.index != 1))
+    reason = judge(table, complete_cases=setting, regression=linear(a="a", b="b"))["regression:b"]
+    assert "Remove one of any two columns" in reason
+    assert ("complete_cases" in reason) is (setting is not True)
+
+
 def test_results_by_site_get_no_small_share_and_hide_none():
     table = with_smokers(4, 50, 50)
     models = linear(main="smoker + age", product="smoker * age") | {"site_effects": True}

@@ -8,12 +8,13 @@ from typing import Literal
 from swarmp2p.statistics.analyses.analysis import Grouping, Release
 from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet, TermSupport
 from swarmp2p.statistics.analyses.patient_sets import EVENT_LABELS, count_groups, list_related_terms
+from swarmp2p.statistics.analyses.settings import AnalysisSettings
 
 MIN_PATIENTS_IN_OVERLAP = 3
 """The minimum count for an overlap. Most adjusted models have two categories that share fewer than ten patients."""
 _TERM_LEVEL = 7
 """The level that follows the finest overlaps, which are those of two three-way interactions."""
-_ALIGN_HINT = "If a few rows lack a value, set `complete_cases = true` at the top of analysis.toml."
+_ALIGN_HINT = "If a few rows lack a value, set `complete_cases = true` at the top of analysis.toml. "
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -81,17 +82,18 @@ class Check:
             "products": self.release.unjudged or "a combination of terms and their overlaps",
         }.get(self.kind, "the rows with values")
 
-    def suggest_change(self) -> str:
-        """Say how the proposer can pass the check."""
+    def suggest_change(self, settings: AnalysisSettings) -> str:
+        """Say how the proposer can change `settings` to pass the check."""
+        align_hint = "" if settings.complete_cases is True else _ALIGN_HINT
         if self.release.name in ("site_effects", "leave_one_site_out") and self.kind != "rows":
             return f"Remove `{self.release.name}`, which reveals each site's own sums."
         if self.release.unjudged and self.kind in ("overlap", "products"):
             return "Remove `stratified = false`."
         if self.grouping:
-            return _suggest_other_groups(self.grouping)
+            return _suggest_other_groups(self.grouping, align_hint)
         similar = "Remove one of any two columns that divide the patients almost alike."
         if self.kind in ("difference", "combination"):
-            return similar if self.other is self.release else f"{_ALIGN_HINT} {similar}{self.release.difference_hint}"
+            return similar if self.other is self.release else f"{align_hint}{similar}{self.release.difference_hint}"
         return {
             "count": "Use wider categories, and let each site list the codes for missing values in its own.toml.",
             "term": "Check the column for extreme values, move a spline's knots toward the median, or remove the term.",
@@ -100,7 +102,7 @@ class Check:
         }.get(self.kind, "Use fewer columns, especially of those with many missing values.")
 
 
-def _suggest_other_groups(grouping: Grouping) -> str:
+def _suggest_other_groups(grouping: Grouping, align_hint: str) -> str:
     """Advise on categories only if some can be combined."""
     predictors = [split for split in grouping if split.labels != EVENT_LABELS]
     if not predictors:
@@ -109,7 +111,7 @@ def _suggest_other_groups(grouping: Grouping) -> str:
     hint = f"Leave out {names}."
     if any(len({*split.labels} - {"missing"}) > 2 for split in predictors):
         hint = f"Combine rare categories with `codes` in data.toml, or leave out {names}."
-    return hint + f" {_ALIGN_HINT}" * (grouping[0].labels[-1] == "missing")
+    return f"{hint} {align_hint}".rstrip() if grouping[0].labels[-1] == "missing" else hint
 
 
 def list_checks(releases: Sequence[Release]) -> Iterator[Check]:

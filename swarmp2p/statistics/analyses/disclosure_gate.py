@@ -396,7 +396,7 @@ class DisclosureGate(Analysis[Withheld]):
         problem = f"A site has too few patients in {self.describe(check)}"
         if status == Status.TOO_FEW_IN_TOTAL:
             problem += ", and the other sites have too few to hide them"
-        hint = check.suggest_change()
+        hint = check.suggest_change(self.plan.settings)
         if status == Status.NO_CONSENT:
             problem += ", and has not consented to small groups"
             hint += " Alternatively, ask the sites to set `send_small_groups` as their reviews describe."

@@ -55,7 +55,9 @@ def find_small_groups(files: AnalysisFiles, table: Path, sites: int, study_sites
     def describe(finding: Finding) -> str:
         text = f"{gate.title(finding.check.release)}: {gate.describe_finding(consenting_site, finding)}"
         text += f" ({finding.details})" * bool(finding.details)
-        return escape_to_single_line(text + f". {finding.check.suggest_change()}" * (finding.status == Status.REFUSED))
+        if finding.status == Status.REFUSED:
+            text += f". {finding.check.suggest_change(files.settings)}"
+        return escape_to_single_line(text)
 
     refused = [each for each in consenting.findings if each.status == Status.REFUSED]
     sent = [each for each in consenting.findings if each.check.release not in consenting.refused]
