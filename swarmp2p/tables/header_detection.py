@@ -138,14 +138,33 @@ def find_header_and_column_positions(rows: Sequence[Row], names: Mapping[str, st
             f"{', '.join(repr(names[field]) for field in missing[:50])}"
             + (f" and {len(missing) - 50:,} more" if missing[50:] else "")
             + f". Its columns are: {', '.join(shown):.500}.",
-            "Add these lines to the file own.toml next to the table, and fill in the name that each column has "
-            'in your table, or "" if your site does not record it:'
-            + "".join(f'\n{toml_key(field)}.column = "…"' for field in missing[:50]),
+            _advise_on_missing_columns({field: names[field] for field in missing[:50]}),
         )
     if duplicates := [names[field] for field, name in wanted.items() if counts[name] > 1]:
         raise ConfigError(f"{path} has more than one column named {duplicates[0]!r}.", "Rename one of them.")
     positions = {cell: position for position, cell in enumerate(cells)}
     return Header(index, rows[index], {field: positions[name] for field, name in wanted.items()})
+
+
+def _advise_on_missing_columns(names: Mapping[str, str]) -> str:
+    """Return the hint for columns that a table lacks, given the name under which each field was expected.
+
+    A second line for a field that own.toml already maps would make that file invalid.
+    """
+    mapped = [f"{toml_key(field)}.column = {name!r}" for field, name in names.items() if name != field]
+    unmapped = [f'{toml_key(field)}.column = "…"' for field, name in names.items() if name == field]
+    lines = []
+    if mapped:
+        lines.append(
+            f"The file own.toml applies to all your tables, and sets {', '.join(mapped)}. Use your site's column "
+            "names and units in this table too, or correct that file."
+        )
+    if unmapped:
+        lines.append(
+            "Add these lines to the file own.toml next to the table, and fill in the name that each column has "
+            'in your table, or "" if your site does not record it:'
+        )
+    return "\n".join([*lines, *unmapped])
 
 
 def find_summary_rows(tail: Mapping[int, Row], is_value: Callable[[str], bool]) -> list[int]:

@@ -250,6 +250,16 @@ def test_spreadsheet_numbers_stored_as_text_are_parsed(dictionary: Path) -> None
     assert read_table(path, dictionary).chol[0] == 1012
 
 
+def test_the_lines_for_missing_columns_can_be_added_to_existing_settings(dictionary: Path) -> None:
+    path, settings = dictionary.with_name("patients.csv"), 'chol.column = "Cholesterin"\n'
+    path.write_text(text().replace("smokes", "Raucher"), encoding="utf-8")
+    path.with_name("own.toml").write_text(settings, encoding="utf-8")
+    with pytest.raises(ConfigError, match=r"and sets chol\.column = 'Cholesterin'\. Use your site's") as refusal:
+        read_table(path, dictionary)
+    added = str(refusal.value).partition("does not record it:")[2]
+    assert tomllib.loads(settings + added) == {"chol": {"column": "Cholesterin"}, "smokes": {"column": "…"}}
+
+
 def test_sheet_is_selected_by_its_columns_or_by_a_setting(dictionary: Path) -> None:
     path = dictionary.with_name("patients.xlsx")
     spreadsheet(path, Notes=[["of 2025"]], Patients=[["Patients"], HEADING, *ROWS])
