@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.statistics.survival.design_matrix import design_matrix
+from swarmp2p.statistics.survival.design_matrix import encode_new_cases
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.follow_up_data import SurvivalAnalysisSampleSizes, critical_z_value
 
@@ -92,13 +92,13 @@ class CoxModel(SurvivalAnalysisSampleSizes):
         """Predict a survival curve for each row of a table.
 
         Args:
-            x: A table with the model's columns.
+            x: A table with the model's columns. A data frame's columns and categories are matched by name.
 
         Returns:
             The probability of having had no event, with one row per case and one column per time.
 
         Raises:
-            ConfigError: If the columns differ from the model's, or the model has no baseline hazard.
+            ConfigError: If a column is missing, a category is unknown, or the model has no baseline hazard.
         """
         if not self.times.size:
             raise ConfigError(
@@ -106,12 +106,7 @@ class CoxModel(SurvivalAnalysisSampleSizes):
                 "its baseline hazard locally.",
                 "To predict for a site, use the model returned by learner.result() at that site.",
             )
-        rows, names = design_matrix(x)
-        if len(names) != len(self.columns) or (hasattr(x, "columns") and names != self.columns):
-            raise ConfigError(
-                f"The table's columns ({', '.join(names)}) do not match the Cox model's covariates.",
-                f"Pass these columns, in this order: {', '.join(self.columns)}.",
-            )
+        rows = encode_new_cases(x, self.columns)
         curves: FloatArray = np.exp(-np.outer(self.relative_risks(rows), self.baseline_hazard))
         return curves
 

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 
 from swarmp2p.adapters.feature_scaler import require_finite_values, to_numeric_table
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 
 _log = logging.getLogger(__name__)
@@ -44,6 +45,50 @@ def design_matrix(x: Any) -> tuple[FloatArray, tuple[str, ...]]:
         columns.append(to_numeric_table(column))
         names.append(str(name))
     return np.hstack(columns, dtype=np.float64), tuple(names)
+
+
+def encode_new_cases(x: Any, names: tuple[str, ...]) -> FloatArray:
+    """Convert a table to the design matrix of a fitted model, whose columns have the given `names`.
+
+    A data frame's columns and categories are matched by name, because a few new cases rarely have all categories.
+
+    Raises:
+        ConfigError: If a column or a value is missing, or the model does not know a category.
+    """
+    if hasattr(x, "columns"):
+        x = x.rename(columns=str)
+        return np.column_stack([_encode_covariate(x, name, names) for name in names])
+    rows, _ = design_matrix(x)
+    if rows.shape[1] != len(names):
+        raise ConfigError(
+            f"The array has {rows.shape[1]} columns, but the Cox model has {len(names)} covariates.",
+            f"Pass these columns, in this order: {', '.join(names)}.",
+        )
+    return rows
+
+
+def _encode_covariate(table: Any, name: str, names: tuple[str, ...]) -> FloatArray:
+    """Return the design matrix's column `name`, which is either in `table` or indicates one of its categories."""
+    sources = [column for column in table.columns if column == name]
+    sources = sources or [column for column in table.columns if name.startswith(f"{column}=")]
+    if len(sources) != 1:
+        raise ConfigError(
+            f"The table needs exactly one column for the Cox model's covariate {name!r}.",
+            "Name its columns as in training.",
+        )
+    source = sources[0]
+    if source == name:
+        require_finite_values(table[[name]])
+        return np.array(to_numeric_table(table[[name]])[:, 0], np.float64)
+    contrasts = [each.removeprefix(f"{source}=") for each in names if each.startswith(f"{source}=")]
+    categories = [str(value) for value in table[source]]
+    for category in dict.fromkeys(categories):
+        if not any(each.startswith(f"{category} vs ") or each.endswith(f" vs {category}") for each in contrasts):
+            raise ConfigError(
+                f"Column {source} contains {category!r:.60}, which is not one of the Cox model's categories.",
+                f"The model compares {', '.join(contrasts)}.",
+            )
+    return np.array([name.startswith(f"{source}={category} vs ") for category in categories], np.float64)
 
 
 def _is_binary_indicator_column(categories: list[Any]) -> bool:

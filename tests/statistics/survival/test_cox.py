@@ -47,7 +47,7 @@ def test_baseline_survival_matches_the_pooled_fit() -> None:
     model = fitted(PATIENTS)
     require_baseline(model, require_central(model), 0)
     with pytest.raises(ConfigError, match="Pass these columns, in this order: treated, age, stage"):
-        model.survival(PATIENTS[COLUMNS[::-1]])
+        model.survival(np.zeros((1, 2)))
 
 
 def test_a_stratified_models_baselines_stay_at_their_sites() -> None:
@@ -162,6 +162,22 @@ def test_first_category_is_the_reference(kind: Any, categories: list[Any]) -> No
     assert model.columns == (*(f"arm={each} vs {categories[0]}" for each in categories[1:]), "age")
     np.testing.assert_allclose(model.coefficients, by_hand.coefficients)
     np.testing.assert_allclose(model.survival(patients[["arm", "age"]]), by_hand.survival(patients[[*by_hand.columns]]))
+
+
+def test_new_cases_are_matched_by_the_names_of_columns_and_categories() -> None:
+    arms = pd.Categorical.from_codes(np.arange(len(PATIENTS)) // 7 % 3, ["I", "II", "III"])
+    model = fitted(PATIENTS.assign(arm=arms), columns=["arm", "age"])
+    new = pd.DataFrame({"id": ["a", "b", "c"], "age": [50, 60, 70], "arm": ["III", "I", "II"]})
+    expected = model.survival(np.array([[0, 1, 50], [0, 0, 60], [1, 0, 70]]))
+    np.testing.assert_allclose(model.survival(new), expected)
+    np.testing.assert_allclose(model.survival(new[:1].astype({"arm": "category"})), expected[:1])
+    for unknown in "IV", None:
+        with pytest.raises(ConfigError, match="The model compares II vs I, III vs I"):
+            model.survival(new.assign(arm=unknown))
+    with pytest.raises(ConfigError, match="one column for the Cox model's covariate 'age'"):
+        model.survival(new[["arm"]])
+    with pytest.raises(ConfigError, match="missing or infinite"):
+        model.survival(new.assign(age=np.nan))
 
 
 def test_an_indicator_keeps_its_name_and_text_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
