@@ -68,7 +68,7 @@ _MODEL_FILES_OF_PEER = (INITIAL_MODEL_FILE, "residual.safetensors")
     metavar="[NAME]",
     help="Export the release with this name, or the newest one. It may be from an earlier experiment.",
 )
-@click.option("--exact", is_flag=True, help="Export the exact totals of built-in analyses. They must not be published.")
+@click.option("--exact", is_flag=True, help="Export the exact totals of a statistical analysis. Do not publish them.")
 @options.json_output_option
 def export_command(
     manifest: Path,
@@ -136,8 +136,9 @@ def export_command(
             model = export_model(home, terms, kind, staged)
             if kind_of_model(read_schema(staged).by_name()).has_exact_counts and not exact:
                 raise ConfigError(
-                    "The model holds the exact totals of built-in analyses, which must not be published.",
-                    "Run `swarmp2p report` for the results. For a private copy of the totals, pass --exact.",
+                    "The model holds the exact totals of a statistical analysis, which must not be published.",
+                    "For a private copy, pass --exact. `swarmp2p report` has the results of built-in analyses, and "
+                    "`read_cox` or `read_kaplan_meier` reads those of a survival learner from the copy.",
                 )
             install_output(staged, path, home, "replace" if is_named else "refuse")
         model_warnings = read_model_warnings(expand_user(out))
