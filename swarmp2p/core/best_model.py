@@ -126,6 +126,17 @@ class VotingRule:
         """Return whether no other member's comparison can change this member's vote."""
         return self.only_votes and self.is_strict and bool(own.gain)
 
+    def find_certain_outlier[MemberT](self, comparisons: Mapping[MemberT, ScoreComparison]) -> MemberT | None:
+        """Return the outlier only if the exact losses would make it one too, so that it can be warned of its data.
+
+        Losses of 9 and 100 are disclosed as 0 and 100, but differ no more than those of healthy sites with other patients.
+        """
+        outlier = find_outlier(comparisons)
+        if outlier is None or not self.only_votes:
+            return outlier
+        next_worst, worst = sorted(each.loss or 0.0 for each in comparisons.values())[-2:]
+        return outlier if worst > MAX_LOSS_RATIO * max(MIN_DISCLOSED_LOSS, 10 * next_worst) else None
+
     def vote[MemberT](
         self, me: MemberT, comparisons: Mapping[MemberT, ScoreComparison], *, has_blocked: bool = False
     ) -> bool:

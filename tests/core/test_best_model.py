@@ -153,6 +153,22 @@ def test_a_loss_is_an_outlier_far_above_all_others_and_above_one(losses, outlier
     assert find_outlier({member: comparison(0, loss=loss) for member, loss in enumerate(losses)}) == outlier
 
 
+@pytest.mark.parametrize(
+    ("losses", "only_votes", "outlier"),
+    [
+        ((6.4, 131), True, None),
+        ((5753, 118_000), True, None),
+        ((6.4, 1000), True, 1),
+        ((1e6, 5753, 2), True, 0),
+        ((6.4, 200), False, 1),
+    ],
+)
+def test_a_member_is_not_blamed_for_the_rounding_of_the_losses(losses, only_votes, outlier):
+    rule = VotingRule(1, is_strict=False, only_votes=only_votes, asks_for_sums=True)
+    disclosed = [rule.limit(ScoreComparison(2, 1, 1.0, 1, loss, b"key")) for loss in losses]
+    assert rule.find_certain_outlier(dict(enumerate(disclosed))) == outlier
+
+
 @pytest.mark.parametrize("sign", [1, -1])
 def test_an_outlier_follows_the_others(sign):
     comparisons = comparison(-sign * 1e6, loss=2e6), comparison(sign * 0.01, loss=0.5)
