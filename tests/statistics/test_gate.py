@@ -144,6 +144,13 @@ def test_complete_cases_is_advised_only_if_it_can_change_the_rows(setting):
     assert ("complete_cases" in reason) is (setting is not True)
 
 
+def test_the_advice_on_incomplete_first_rows_works():
+    table = PATIENTS.assign(patient=PATIENTS.index % 300, age=PATIENTS.age.mask(PATIENTS.index < 4))
+    analyses = {"repeated_patients": "cluster", "complete_cases": True, "regression": linear(main="smoker + age")}
+    assert "remove `[cohort]`" in judge(table, cohort={}, **analyses)["regression:main"]
+    assert judge(table, **analyses) == {}
+
+
 def test_results_by_site_get_no_small_share_and_hide_none():
     table = with_smokers(4, 50, 50)
     models = linear(main="smoker + age", product="smoker * age") | {"site_effects": True}
@@ -499,6 +506,16 @@ def test_the_review_lists_what_is_sent_if_another_site_withholds_the_cause_of_a_
     analysis = GATED + '[regression]\nfamily = "logistic"\nmodels = { one = "a + b", two = "c + v + w" }'
     groups = find_small_groups(AnalysisFiles.parse(analysis, dictionary), tmp_path / "table.csv", 3, ())
     assert [line.partition(":")[0] for line in (*groups.refused, *groups.uncounted)] == ["regression.models.two"] * 2
+
+
+def test_the_review_names_the_whole_model_if_it_is_withheld_with_its_performance(tmp_path):
+    table = PATIENTS.assign(patient=PATIENTS.index // 2, pressure=PATIENTS.pressure.mask(PATIENTS.index < 6))
+    table.to_csv(tmp_path / "table.csv", index=False)
+    dictionary = 'patientId = "patient"\nfields = [{ name = "age" }, { name = "pressure" }]'
+    analysis = 'repeated_patients = "cluster"\n[cohort]\n[regression]\nfamily = "linear"\nformula = "pressure ~ age"'
+    groups = find_small_groups(AnalysisFiles.parse(GATED + analysis, dictionary), tmp_path / "table.csv", 3, ())
+    assert "regression" in groups.needing_consent
+    assert "regression (performance)" not in groups.needing_consent
 
 
 def test_a_withheld_validation_by_site_sends_no_counts_by_site():

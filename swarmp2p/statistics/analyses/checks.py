@@ -15,6 +15,7 @@ MIN_PATIENTS_IN_OVERLAP = 3
 _TERM_LEVEL = 7
 """The level that follows the finest overlaps, which are those of two three-way interactions."""
 _ALIGN_HINT = "If a few rows lack a value, set `complete_cases = true` at the top of analysis.toml. "
+_FIRST_ROW_HINT = "If a few patients' first rows are incomplete, remove `[cohort]`, which uses no later row instead. "
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -93,6 +94,8 @@ class Check:
             return _suggest_other_groups(self.grouping, align_hint)
         similar = "Remove one of any two columns that divide the patients almost alike."
         if self.kind in ("difference", "combination"):
+            if settings.repeated_patients == "cluster" and settings.cohort is not None:
+                align_hint += _FIRST_ROW_HINT
             return similar if self.other is self.release else f"{align_hint}{similar}{self.release.difference_hint}"
         return {
             "count": "Use wider categories, and let each site list the codes for missing values in its own.toml.",

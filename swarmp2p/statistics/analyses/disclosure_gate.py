@@ -138,6 +138,12 @@ class DisclosureGate(Analysis[Withheld]):
         refusals = (each for each in self.assess(site).findings if each.status > Status.NEEDS_COUNTS)
         return next((each for each in refusals if each.check.release in needed), None)
 
+    def find_largest_loss(self, site: SiteData, refused: Release) -> Release:
+        """Return the release that stands for a whole analysis if the site refuses that too, and otherwise `refused`."""
+        section = self._sections[refused]
+        whole = (each for each in self.assess(site).refused if not each.name and self._sections[each] == section)
+        return next(whole, refused)
+
     def release_sums(self, site: SiteData, section: str, analysis: Analysis[Any], state: NamedArrays) -> NamedArrays:
         """Return an analysis's sums, or raise `UncheckedArrayError` unless each covers only sets that were judged."""
         counter = self.assess(site).counter

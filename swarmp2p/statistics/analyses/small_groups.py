@@ -72,15 +72,12 @@ def find_small_groups(files: AnalysisFiles, table: Path, sites: int, study_sites
     alternatives = find_accepted_models(model_format.plan, [site]) if gate.assess(site).findings else []
     code = files.consent_code(sites, study_sites)
     codes = ", ".join(f'"{each}"' for each in dict.fromkeys([*own.small_group_consents, code]))
+    lost = [gate.find_largest_loss(site, each.check.release) for each in gate.assess(site).findings]
     return SmallGroups(
         [*map(describe, refused)],
         list_sent(Status.NEEDS_COUNTS),
         list_sent(Status.CLEAR),
-        [
-            escape_to_single_line(gate.title(each.check.release))
-            for each in gate.assess(site).findings
-            if each.check.release not in consenting.refused
-        ],
+        [escape_to_single_line(gate.title(each)) for each in dict.fromkeys(lost) if each not in consenting.refused],
         [line for model in alternatives for line in model.describe()],
         code in own.small_group_consents,
         f"send_small_groups = [{codes}]",
