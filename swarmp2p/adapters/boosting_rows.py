@@ -212,6 +212,7 @@ class SiteRows:
     def _compare_columns(self, state: Tensors) -> None:
         if not self._has_compared_columns:
             self._has_compared_columns = True
+            share = len(self._order) / 10 ** float(state["log_rows"].clip(0, 12)[0])
             for prefix, moments in self.moments.items():
                 # The mean and the spread of a few values differ from the swarm's by chance.
                 has_many = moments.present * self.group.size >= 2 * MIN_PATIENTS_FOR_SCALING
@@ -222,7 +223,7 @@ class SiteRows:
                 ):  # Withheld values look like gaps, but no site has coded them so.
                     is_withheld = (read_verdicts(state) == Verdict.LEFT_OUT).any(axis=0)[: len(has_many)]
                     compared = ColumnMoments(compared.present * ~is_withheld, compared.mean, compared.variance)
-                warn_if_columns_differ([*map(str, self._scaled[prefix])], compared, statistics)
+                warn_if_columns_differ([*map(str, self._scaled[prefix])], compared, statistics, share)
 
     def _scale_targets(self, state: Tensors) -> FloatArray:
         """Standardize a numeric outcome, and clip what is extreme both for this site and for the swarm."""

@@ -236,16 +236,20 @@ class SwarmScaler:
             self._statistics[name] = np.where(columns, value, previous).astype(np.float64)
 
 
-def warn_if_columns_differ(names: list[str], local: ColumnMoments, statistics: Mapping[str, NDArray[Any]]) -> None:
+def warn_if_columns_differ(
+    names: list[str], local: ColumnMoments, statistics: Mapping[str, NDArray[Any]], share: float = 0.0
+) -> None:
     """Log a local warning for each column whose mean or missing rate is far from the swarm's `statistics`.
 
     A column that has the same meaning at all sites has a mean close to the swarm's. Other members are not notified.
+    `share` is this site's fraction of all rows, if that is known.
     """
     means = column_means(statistics)
     # Skip binary columns, because a rare value may be much rarer at this site.
     is_compared = (local.variance > 0) & ~_is_binary(local.mean, local.variance)
     deviation = np.where(is_compared, np.sqrt(local.variance), np.inf)
-    for column in np.flatnonzero(np.abs(means - local.mean) > COLUMN_MEAN_GAP_WARNING_STD_DEVS * deviation):
+    is_far = np.abs(means - local.mean) > COLUMN_MEAN_GAP_WARNING_STD_DEVS * deviation
+    for column in np.flatnonzero(is_far | (is_compared & _exceeds_other_sites(local, statistics, share))):
         _log.warning(
             "The mean of column %s is %.4g at this site, but %.4g across the swarm. Check that all sites "
             "use the same unit and column order. See docs/guides/training/tabular-data.md.",
@@ -264,6 +268,24 @@ def warn_if_columns_differ(names: list[str], local: ColumnMoments, statistics: M
             100 * (1 - local.present[column]),
             100 * (1 - statistics["present"][column]),
         )
+
+
+def _exceeds_other_sites(
+    local: ColumnMoments, statistics: Mapping[str, NDArray[Any]], share: float
+) -> NDArray[np.bool_]:
+    """Return the columns whose local mean is far from the other sites', in their standard deviations.
+
+    A smaller unit inflates the site's own deviation and the swarm's along with the mean, so neither can reveal it.
+    The other sites' moments follow by subtraction, which is too imprecise for a site with most of the values.
+    """
+    own = divide_or_zero(share * local.present, statistics["present"])
+    is_minority = (own > 0) & (own <= 0.5)
+    own = np.where(is_minority, own, 0.0)
+    gap = np.abs(local.mean - column_means(statistics)) / (1 - own)
+    variance = np.ldexp(power_of_two_scaled_std_devs(statistics), statistics["exponent"]) ** 2
+    others = ((variance - own * local.variance) / (1 - own) - own * gap**2).clip(min=0)
+    is_far: NDArray[np.bool_] = gap**2 > np.maximum(local.variance, COLUMN_MEAN_GAP_WARNING_STD_DEVS**2 * others)
+    return is_minority & is_far
 
 
 def _is_binary(mean: FloatArray, variance: FloatArray) -> NDArray[np.bool_]:

@@ -89,6 +89,18 @@ def test_trees_pass_through_the_masks_and_survive_restarts(tmp_path, caplog):
     assert "malformed" not in caplog.text
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize(("factor", "is_warned"), [(88.4, True), (10, True), (1.8, False), (0.6, False)])
+@pytest.mark.parametrize("rule", [MASKED_SUMS_RULE, "weighted_mean"])
+def test_the_site_with_a_smaller_unit_is_warned_itself(factor, is_warned, rule, caplog):
+    rng = np.random.default_rng(0)
+    tables = [pd.DataFrame({"creatinine": rng.lognormal(0, 0.35, rows)}) for rows in (400, 200, 100)]
+    tables[2] *= factor
+    train(make_learners([(x, np.arange(len(x)) % 2) for x in tables]), rule=rule)
+    assert (f"creatinine is {tables[2].creatinine.mean():.4g} at this site" in caplog.text) is is_warned
+    assert is_warned or "creatinine" not in caplog.text
+
+
 def test_scales_are_the_pooled_ones_in_any_unit():
     x = np.random.default_rng(0).uniform(-1, 1, (203, 5)) * [600, 5, 3e6, 1e-9, 1] + [3200, 2000, 1.7e9, 1e-7, 0]
     x[200:, 4] *= 1e6
