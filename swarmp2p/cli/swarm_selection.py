@@ -112,6 +112,13 @@ def explain_missing_manifest(ctx: click.Context) -> ConfigError | None:
             f"{home} is the home of a light device or a reader, which only `run` and `export` use.",
             "To see when it was heard, run `swarmp2p fleet --members` at the founder.",
         )
+    from swarmp2p.peer.hosting.experiments import is_switch_unfinished  # Slow to import.
+
+    if is_switch_unfinished(home, home / MANIFEST_FILE):
+        return ConfigError(
+            f"The member in {home} has left an experiment, and the {MANIFEST_FILE} of its next one was not found.",
+            "Try again once its peer has started that experiment. If you have moved the file, pass its path.",
+        )
     return ConfigError(
         f"Could not find the swarm manifest of the home directory {home}, and there is no {MANIFEST_FILE} in "
         f"{Path.cwd()}.",

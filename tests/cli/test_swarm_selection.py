@@ -7,6 +7,7 @@ import pytest
 
 from swarmp2p.cli import options
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.peer.hosting.experiments import select_experiment
 from swarmp2p.peer.hosting.home_description import remember_manifest
 from tests.cli.released_homes import extract, run  # noqa: F401 (a fixture)
 
@@ -104,6 +105,13 @@ def test_the_default_home_selects_no_swarm(select, root, monkeypatch):
 def test_a_home_without_a_known_manifest_is_named(select):
     with pytest.raises(ConfigError, match=r"manifest of the home directory \.\./moved"):
         select("empty", "status --home ../moved")
+
+
+def test_a_home_between_two_experiments_says_so(select, root):
+    home = shutil.copytree(root / "app/south/state", root / "switching")
+    select_experiment(home, home / "swarm.toml", "wider")
+    with pytest.raises(ConfigError, match="Try again once its peer has started that experiment"):
+        select("empty", "status --home ../switching")
 
 
 def test_leave_still_needs_the_manifest(select):

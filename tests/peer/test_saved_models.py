@@ -63,7 +63,7 @@ def test_no_other_model_stands_in_for_a_missing_one(tmp_path, save):
     save(1)
     with pytest.raises(ContentUnavailable):
         load_weights(tmp_path, "best")
-    with pytest.raises(ConfigError, match="`which`"):
+    with pytest.raises(ConfigError, match="no such model or release: 'last'"):
         load_weights(tmp_path, "last")
     SavedModels(tmp_path, b"b" * 20, RULE, keeps_fallback=True)
     with pytest.raises(ContentUnavailable):

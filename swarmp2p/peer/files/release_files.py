@@ -116,6 +116,6 @@ def find_stored_release(home: Path, which: str) -> IndexedRelease:
 def unknown_model_error(which: object, releases: Iterable[str] = ()) -> ConfigError:
     names = ", ".join(releases)
     return ConfigError(
-        f"Invalid value for `which`: {which!r:.70}. This member knows no such model or release.",
+        f"This member knows no such model or release: {which!r:.70}.",
         f'Pass "best", "latest", "release" for the newest release, or the name of a release{names and ": "}{names:.300}.',
     )
