@@ -440,7 +440,7 @@ def _explain_non_finite_metric(returned: Any) -> str:
         return "The predicted probabilities are not finite, so training has probably diverged. Lower the learning rate."
     if (cases := extract_test_predictions(returned)) is not None and len(set(cases.y_true.tolist())) == 1:
         return "All test rows at this site have the same class. Use a larger or stratified test set."
-    return "Most likely, the test rows at this site have only one class or training has diverged."
+    return "Check that this site has test rows, that the metric is defined for them, and that predictions are finite."
 
 
 def extract_test_predictions(returned: Any) -> "ClassificationResults | None":

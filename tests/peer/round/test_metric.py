@@ -65,6 +65,13 @@ def test_undefined_auc_warning_names_the_cause(
     assert cause in caplog.text
 
 
+def test_nan_without_predictions_is_not_blamed_on_a_cause(caplog: pytest.LogCaptureFixture) -> None:
+    """The mean loss of an empty validation set is NaN too."""
+    assert parse_metrics({"loss": math.nan}, "loss") == {}
+    assert "Check that this site has test rows" in caplog.text
+    assert "diverged" not in caplog.text
+
+
 class Undefined(Average):
     def __init__(self) -> None:
         super().__init__(3.0)
@@ -78,7 +85,7 @@ class Undefined(Average):
 async def test_peer_warns_once_about_a_nan_metric(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with open_quick_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=3, folder=tmp_path) as swarm:
         await run_all(swarm, {"alice": Undefined()})
-    assert caplog.text.count("returned nan for accuracy. Most likely") == 1
+    assert caplog.text.count("returned nan for accuracy. Check that this site has test rows") == 1
 
 
 def test_simulation_warns_once_about_a_nan_metric(caplog: pytest.LogCaptureFixture) -> None:
