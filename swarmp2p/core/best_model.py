@@ -17,7 +17,7 @@ MAX_GAIN = 1e200
 """The largest difference of two scores that counts, so that no weighted sum overflows."""
 MAX_LOSS_RATIO = 30
 """The multiple of every other member's loss, and of 1, beyond which a member's data is taken to be broken."""
-MIN_DISCLOSED_LOSS = 10
+MIN_DISCLOSED_LOSS = 1
 """The loss from which a swarm that sums its gains shares its order of magnitude, by which `find_outlier` then judges."""
 RECORD_GAIN = 1.0
 BETTER_GAIN = 0.1
@@ -126,17 +126,6 @@ class VotingRule:
         """Return whether no other member's comparison can change this member's vote."""
         return self.only_votes and self.is_strict and bool(own.gain)
 
-    def find_certain_outlier[MemberT](self, comparisons: Mapping[MemberT, ScoreComparison]) -> MemberT | None:
-        """Return the outlier only if the exact losses would make it one too, so that it can be warned of its data.
-
-        Losses of 9 and 100 are disclosed as 0 and 100, but differ no more than those of healthy sites with other patients.
-        """
-        outlier = find_outlier(comparisons)
-        if outlier is None or not self.only_votes:
-            return outlier
-        next_worst, worst = sorted(each.loss or 0.0 for each in comparisons.values())[-2:]
-        return outlier if worst > MAX_LOSS_RATIO * max(MIN_DISCLOSED_LOSS, 10 * next_worst) else None
-
     def vote[MemberT](
         self, me: MemberT, comparisons: Mapping[MemberT, ScoreComparison], *, has_blocked: bool = False
     ) -> bool:
@@ -165,12 +154,14 @@ def find_outlier[MemberT](comparisons: Mapping[MemberT, ScoreComparison]) -> Mem
     """Return the member whose loss is so much larger than all others that its gain does not count, if there is one.
 
     A loss has no bound, so one faulty sensor reading among a member's validation rows would otherwise choose the model.
+    Beside a `mask_key`, a loss is rounded down to a power of ten, and that rounding makes nobody an outlier.
     """
     losses = {member: each.loss for member, each in comparisons.items() if each.loss is not None}
     if len(losses) < 2:
         return None
     worst, next_worst = sorted(losses, key=losses.__getitem__, reverse=True)[:2]
-    return worst if losses[worst] > MAX_LOSS_RATIO * max(1.0, losses[next_worst]) else None
+    highest_other = losses[next_worst] * (10 if comparisons[next_worst].mask_key else 1)
+    return worst if losses[worst] > MAX_LOSS_RATIO * max(1.0, highest_other) else None
 
 
 def vote_for_model(own: float, others: Sequence[float], *, colluders: int, has_blocked: bool = False) -> bool:

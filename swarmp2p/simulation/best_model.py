@@ -12,6 +12,7 @@ from swarmp2p.core.best_model import (
     ScoreComparison,
     VotingRule,
     count_votes,
+    find_outlier,
     needs_more_gains,
     select_score_senders,
 )
@@ -145,7 +146,7 @@ class BestModelSelector:
         senders = (
             select_score_senders({index: each.weight for index, each in enumerate(evaluations)}) & comparisons.keys()
         )
-        self._warn_of_outlier(self._rule.find_certain_outlier(comparisons))
+        self._warn_of_outlier(find_outlier(comparisons))
         if (total := self._add_gains({index: comparisons[index] for index in senders}, findings)) is not None:
             return [total > 0 if index in comparisons else finding.is_better for index, finding in findings.items()]
         if needs_more_gains([comparisons[index].gain or 0.0 for index in senders], colluders=self._f):

@@ -159,14 +159,16 @@ def test_a_loss_is_an_outlier_far_above_all_others_and_above_one(losses, outlier
         ((6.4, 131), True, None),
         ((5753, 118_000), True, None),
         ((6.4, 1000), True, 1),
+        ((0.9, 99), True, None),
+        ((0.9, 100), True, 1),
         ((1e6, 5753, 2), True, 0),
         ((6.4, 200), False, 1),
     ],
 )
-def test_a_member_is_not_blamed_for_the_rounding_of_the_losses(losses, only_votes, outlier):
-    rule = VotingRule(1, is_strict=False, only_votes=only_votes, asks_for_sums=True)
+def test_a_member_is_not_left_out_for_the_rounding_of_the_losses(losses, only_votes, outlier):
+    rule = VotingRule(1, is_strict=False, only_votes=only_votes, asks_for_sums=only_votes)
     disclosed = [rule.limit(ScoreComparison(2, 1, 1.0, 1, loss, b"key")) for loss in losses]
-    assert rule.find_certain_outlier(dict(enumerate(disclosed))) == outlier
+    assert find_outlier(dict(enumerate(disclosed))) == outlier
 
 
 @pytest.mark.parametrize("sign", [1, -1])

@@ -45,7 +45,7 @@ def test_a_sum_needs_a_disagreement_three_changes_and_every_key(offers, summands
     assert select_summands(dict(enumerate(offers)), 3) == summands
 
 
-@pytest.mark.parametrize(("loss", "disclosed"), [(0.37, 0), (9.99, 0), (10, 10), (73_519, 10_000)])
+@pytest.mark.parametrize(("loss", "disclosed"), [(0.99, 0), (9.99, 1), (10, 10), (73_519, 10_000)])
 def test_only_the_digits_of_a_large_loss_are_disclosed(loss, disclosed):
     assert offer(0.2, loss).loss == disclosed
     assert RULE.disclose(ScoreComparison(2, 1, 0.2, 10, loss), is_record=False).loss is None

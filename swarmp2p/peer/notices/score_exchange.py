@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from swarmp2p import timeouts
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.best_model import ScoreComparison, VotingRule
+from swarmp2p.core.best_model import ScoreComparison, VotingRule, find_outlier
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.facts import ScoreFrom
 from swarmp2p.core.model_votes import (
@@ -160,8 +160,7 @@ class ScoreExchange:
         peer = self._peer
         if not peer.store.needs_scores:
             return flags
-        outlier = self._rule.find_certain_outlier(usable_comparisons(peer.view, peer.store))
-        if not self._has_warned and outlier == peer.store.me:
+        if not self._has_warned and find_outlier(usable_comparisons(peer.view, peer.store)) == peer.store.me:
             self._has_warned = True
             _log.warning("%s", describe_outlier("this member's validation data", self._metric))
         return cast_vote(peer.view, peer.store, self._rule, flags)

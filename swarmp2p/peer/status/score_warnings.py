@@ -191,7 +191,7 @@ class ScoreMonitor:
 
 
 def describe_outlier(subject: str, metric: Metric) -> str:
-    """Return the warning for a member that `find_certain_outlier` has named. `subject` names its validation data."""
+    """Return the warning for a member that `find_outlier` has named. `subject` names its validation data."""
     return (
         f"The {metric.name} on {subject} is many times as bad as at any other member, so it does not count "
         "toward the best model while that lasts. Check that data for an extreme value or another unit."
