@@ -14,6 +14,7 @@ import keras
 import ml_dtypes
 import numpy as np
 
+from swarmp2p.adapters.attribute_constants import find_attribute_constants
 from swarmp2p.adapters.extra_state import ExtraState
 from swarmp2p.adapters.frozen_tensors import FINGERPRINT_SAMPLE_SIZE, FrozenTensorCheck, TensorFingerprint
 from swarmp2p.adapters.hpe_swarm_learning_arguments import (
@@ -126,7 +127,8 @@ class KerasModel:
         self._frozen_check = FrozenTensorCheck(
             self._fingerprint_tensors, required=self._frozen if share == "trainable" else (), expected=self._frozen
         )
-        constants = {name: variable for name, variable in self._frozen.items() if not is_excluded_by_name(name, share)}
+        unshared = self._frozen | _find_plain_arrays(model())
+        constants = {name: value for name, value in unshared.items() if not is_excluded_by_name(name, share)}
         has_personal_layers = not trainable <= shared_names  # The members' models then differ on purpose.
         discovered = {} if has_personal_layers else _discover_names(model(), dataset)
         self._description = WeightsWithMetadata({}, **{**discovered, **(names or {})})
@@ -529,14 +531,23 @@ def _discover_names(model: keras.Model, dataset: Any) -> dict[str, Any]:
     }
 
 
+def _find_plain_arrays(model: keras.Model) -> dict[str, Any]:
+    """Return the arrays that a user's own layers read from plain attributes. Keras derives its layers' from weights."""
+    own = [layer for layer in model._flatten_layers() if not type(layer).__module__.startswith("keras.")]
+    layers = {f"{index:03}.{type(layer).__name__}.": layer for index, layer in enumerate(own)}
+    arrays = find_attribute_constants(layers, "call", (np.ndarray, type(keras.ops.zeros(()))))
+    values = {name: keras.ops.convert_to_numpy(array) for name, array in arrays.items()}
+    return {name: array for name, array in values.items() if array.dtype.kind in "biuf"}
+
+
 def _describe_constants(variables: Mapping[str, Any]) -> dict[str, str]:
     """Return the metadata with which members compare variables that they do not exchange."""
     entries = []
     for name in select_constants({name: variable.shape for name, variable in variables.items()}):
         variable = variables[name]
         sample = sample_constant(np.ravel(keras.ops.convert_to_numpy(variable)))
-        if is_comparable_constant(variable.dtype, sample.size):
-            entries.append(describe_constant(name, variable.shape, variable.dtype, sample))
+        if is_comparable_constant(str(variable.dtype), sample.size):
+            entries.append(describe_constant(name, variable.shape, str(variable.dtype), sample))
     return constants_metadata(entries)
 
 

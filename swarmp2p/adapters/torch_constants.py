@@ -1,11 +1,13 @@
-"""The state of a PyTorch model that training does not change: constant buffers and quantized layers."""
+"""The state of a PyTorch model that training does not change: constant buffers, plain attributes and quantized layers."""
 
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from swarmp2p.adapters.attribute_constants import find_attribute_constants
 from swarmp2p.adapters.torch_names import tensors_by_shared_name, to_shared_name
 from swarmp2p.ml.merge.constant_digests import (
     constants_metadata,
@@ -39,6 +41,18 @@ def quantized_state(module: torch.nn.Module, state: Mapping[str, Any]) -> dict[s
 
 def _is_quantized_layer(layer: torch.nn.Module) -> bool:
     return any(base.__module__.startswith(QUANTIZED_LAYER_PACKAGES) for base in type(layer).__mro__)
+
+
+def find_plain_tensors(layers: Mapping[str, torch.nn.Module]) -> dict[str, Tensor]:
+    """Return the tensors and NumPy arrays that the layers, given by their paths, read from plain attributes."""
+    # Pruning and weight normalization compute a layer's `weight` attribute in a hook.
+    unhooked = {f"{path}.".lstrip("."): layer for path, layer in layers.items() if not layer._forward_pre_hooks}
+    arrays = find_attribute_constants(unhooked, "forward", (Tensor, np.ndarray))
+    return {
+        to_shared_name(name): array if isinstance(array, Tensor) else torch.from_numpy(array.astype(np.float32))
+        for name, array in arrays.items()
+        if (not array.requires_grad if isinstance(array, Tensor) else array.dtype.kind in "biuf")
+    }
 
 
 def describe_constants(values: Mapping[str, Any]) -> dict[str, str]:

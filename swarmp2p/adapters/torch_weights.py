@@ -25,7 +25,7 @@ from swarmp2p.adapters.tensor_selection import (
 )
 from swarmp2p.adapters.torch_auto_method import TorchAutoMethod, as_real
 from swarmp2p.adapters.torch_base_checkpoint import find_unsupplied_tensors
-from swarmp2p.adapters.torch_constants import describe_constants, quantized_state
+from swarmp2p.adapters.torch_constants import describe_constants, find_plain_tensors, quantized_state
 from swarmp2p.adapters.torch_distributed import (
     MULTI_GPU_GUIDE,
     gather_tensor,
@@ -66,7 +66,7 @@ _log = logging.getLogger(__name__)
 
 SAMPLED_VALUES_PER_PARAMETER = 256
 CLASS_WEIGHTS_NAME = re.compile(r"(class|pos|loss)_?weights?$")
-QUEUE_NAME = re.compile(r"(^|_)queue\d*(_|$)")
+QUEUE_NAME = re.compile(r"(^|_)(queue\d*|memory_bank|feature_bank)(_|$)|^bank(_ptr)?$")
 """The name of a buffer with the latest examples' embeddings or of its pointer, as `queue` and `queue_ptr` in MoCo."""
 
 
@@ -229,7 +229,7 @@ class TorchModel:
         return description
 
     def _find_constants(self, local: Collection[str], *, includes_base: bool) -> dict[str, Any]:
-        """Return the unshared buffers and quantized weights that should be the same for all members, by name.
+        """Return the unshared buffers, attributes and quantized weights that should be the same for all members, by name.
 
         A quantized base, as in QLoRA, has no digest, so `includes_base` adds its remaining float parameters.
         """
@@ -251,7 +251,7 @@ class TorchModel:
         constants = {name: value for key, value in state.items() if (name := to_shared_name(key)) in names}
         return {
             name: value
-            for name, value in (_find_non_persistent_buffers(self._module, tensors.values()) | constants).items()
+            for name, value in (_find_unsaved_tensors(self._module, tensors.values()) | constants).items()
             if not (CLASS_WEIGHTS_NAME.search(name) or is_excluded_by_name(name, self._share))
         }
 
@@ -678,10 +678,12 @@ def _find_tied_parameters(module: torch.nn.Module, shared_names: Collection[str]
     return {alias: name for alias, name in names.items() if alias != name}
 
 
-def _find_non_persistent_buffers(module: torch.nn.Module, saved: Iterable[torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Return the buffers that are not `saved` in the state dict, by name, except those that each site fills itself."""
+def _find_unsaved_tensors(module: torch.nn.Module, saved: Iterable[torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Return the buffers and attributes that are not `saved` in the state dict, except those that each site fills itself."""
     skipped = {*map(id, (*saved, *_list_local_buffers(module), *_list_normalization_buffers(module)))}
-    return {to_shared_name(path): buffer for path, buffer in module.named_buffers() if id(buffer) not in skipped}
+    tensors = {to_shared_name(path): buffer for path, buffer in module.named_buffers()}
+    tensors |= find_plain_tensors({path: layer for path, layer in module.named_modules() if not _is_loss(layer)})
+    return {name: tensor for name, tensor in tensors.items() if id(tensor) not in skipped}
 
 
 def _local_buffer_names(module: torch.nn.Module) -> set[str]:

@@ -123,6 +123,31 @@ def test_another_frozen_base_is_refused_unless_it_is_personal() -> None:
         join(1, "trainable")
 
 
+class Projection(keras.layers.Layer):
+    def __init__(self, matrix):
+        super().__init__()
+        self.matrix = matrix
+
+    def call(self, x):
+        return keras.ops.matmul(x, self.matrix)
+
+
+@pytest.mark.parametrize("convert", [np.array, keras.ops.convert_to_tensor])
+def test_another_array_in_a_plain_attribute_is_refused(convert) -> None:
+    def make_weights(matrix, rows):
+        normalization = keras.layers.Normalization()
+        model = keras.Sequential([keras.Input((4,)), Projection(convert(matrix)), normalization, keras.layers.Dense(1)])
+        normalization.adapt(rows)
+        model.compile("sgd", "mse")
+        return KerasLearner(model, X, Y).get_weights()
+
+    matrix = X[:8].T.copy()
+    schema = infer_weights_schema(make_weights(matrix, X.reshape(-1, 8)))
+    require_weights_match_schema(schema, make_weights(matrix, X[:100].reshape(-1, 8)))
+    with pytest.raises(SchemaMismatch, match=r"constant tensor 000\.Projection\.matrix"):
+        require_weights_match_schema(schema, make_weights(-matrix, X.reshape(-1, 8)))
+
+
 @pytest.mark.parametrize("form", ["list", "dict of frames"])
 def test_a_model_may_have_several_inputs_and_outputs(form) -> None:
     inputs = {name: keras.Input((2,), name=name) for name in "ab"}

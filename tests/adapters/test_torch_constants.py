@@ -5,6 +5,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -84,6 +85,31 @@ def test_a_non_persistent_buffer_is_compared_unless_it_is_personal(compare: Any)
     assert not compare(make(VALUES), make(-VALUES), "!projection")
 
 
+class Projected(nn.Module):
+    def __init__(self, projection):
+        super().__init__()
+        self.head, self.projection = nn.utils.spectral_norm(nn.Linear(30, 2)), projection
+        self.example_input_array, self.hidden, self.prevalence = torch.randn(8), torch.randn(8), torch.rand(2)
+
+    @torch.no_grad()
+    def _project(self, x):
+        return sum(x @ torch.as_tensor(self.projection[index]) for index in range(2))
+
+    def forward(self, x):
+        self.hidden = self.hidden.tanh()
+        return self.head(self._project(x)) + self.prevalence.log()
+
+
+@pytest.mark.parametrize("convert", [torch.clone, list, lambda values: np.flip(values.numpy())])
+def test_a_plain_attribute_is_compared_if_the_forward_pass_only_reads_it(compare, convert):
+    def make(values):
+        return nn.Sequential(nn.Identity(), Projected(convert(values.view(2, 20, 30))))
+
+    assert "constant tensor 1.projection" in compare(make(VALUES), make(-VALUES), None)
+    assert not compare(make(VALUES), make(VALUES), None)
+    assert not compare(make(VALUES), make(-VALUES), "!1.projection*")
+
+
 def test_buffers_that_may_differ_are_not_compared(compare: Any) -> None:
     assert not compare(with_buffer(VALUES), with_buffer(-VALUES), "!projection")
     assert not compare(with_buffer(VALUES, "class_weights"), with_buffer(-VALUES, "class_weights"))
@@ -146,9 +172,11 @@ def test_a_queue_of_examples_and_its_pointer_stay_at_their_site() -> None:
         model = models[member]
         model.register_buffer("queue", torch.randn(8))
         model.register_buffer("queue_ptr", torch.zeros(1, dtype=torch.long))
+        model.register_buffer("memory_bank", torch.randn(8))
+        model.register_buffer("filter_bank", torch.ones(8))
         model.register_buffer("queued_jobs_mean", torch.zeros(1))
         return TorchLearner(model, [0], lambda _: model.queue_ptr.add_(2 + 2 * member), weight=20)
 
     history = simulate(make, members=2, rounds=2, sync_interval=1)
-    assert history.final.keys() == {"weight", "bias", "queued_jobs_mean"}
+    assert history.final.keys() == {"weight", "bias", "filter_bank", "queued_jobs_mean"}
     assert [model.queue_ptr.item() for model in models] == [4, 8]

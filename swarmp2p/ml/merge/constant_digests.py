@@ -91,7 +91,7 @@ def require_same_constants(local_entries: Iterable[str], swarm_entries: Iterable
             f"The constant tensor {differing[0]:.200}{others}, which members do not exchange, differs from that of the "
             "swarm's initial model.",
             "Give it the same values at every site, such as with a fixed seed, or create a swarm whose `share` includes "
-            "it, for which a buffer must be persistent. "
+            "it, for which it must be a persistent buffer or a Keras weight. "
             f'If it is meant to be personal, exclude it by name, as in share="!{differing[0]:.200}".',
         )
 
