@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	version = "0.6.0"
+	version = "0.7.0"
 	// protocol changes with anything on which nodes must agree, and with the interface to the supervisor.
 	protocol = 2
 
