@@ -52,6 +52,7 @@ from swarmp2p.adapters.torch_pretrained import (
 )
 from swarmp2p.adapters.torch_spectral_norm import SpectralNormEstimates
 from swarmp2p.adapters.torch_steps import OptimizerStepObserver
+from swarmp2p.adapters.torch_structure import ModuleStructure
 from swarmp2p.adapters.torch_wrappers import has_opacus_wrapper, unwrap_module
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.dataset_labels import describe_labels
@@ -164,6 +165,7 @@ class TorchModel:
         self._steps = OptimizerStepObserver()
         self._masters = MasterWeights()
         self._overwrite_check = OverwriteCheck()
+        self._structure = ModuleStructure(inner, selector)
         self._shared_names: dict[str, str] = {}
         self._set_method(method)
         if share is None:
@@ -292,10 +294,12 @@ class TorchModel:
         """Yield each shared tensor with its name, on its device. Sharded tensors are gathered one at a time.
 
         Raises:
-            LearnerFailed: If a parameter that was left out as frozen has changed, or training overwrites merged models.
+            LearnerFailed: If a parameter that was left out as frozen has changed, the module has lost or gained a
+                tensor to share, or training overwrites merged models.
         """
         self._frozen_check.check()
         optimizers = self._steps.list_optimizers()
+        self._structure.require_unchanged(self._shared_names.values(), optimizers)
         for optimizer in optimizers:
             self._masters.find(optimizer, self._module.parameters())
         self._overwrite_check.on_update(optimizers, self._module, self._masters, self._trained_parameters)
@@ -467,6 +471,7 @@ class TorchModel:
     def before_training(self) -> None:
         """Let the training method prepare for the next batches."""
         self._steps.ignore_other_steps()
+        self._structure.round_pruning_masks(self._shared_names)
         self.by_method.before_training()
         self._masters.follow_parameters()
         self._overwrite_check.before_training(self._steps.list_optimizers())
