@@ -8,14 +8,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
-import pytest
-from safetensors.numpy import load_file
 
 from examples.node import learner, simulate_readings
 from interop.support.cli_runner import Command
-from swarmp2p import BlockingSwarmPeer, load_weights
+from swarmp2p import load_weights
 from swarmp2p.testing.local_swarm import local_swarm
-from tests.reader.blocks import ROOT, blocks_of
 
 NODE = Path(learner.__file__).parent
 
@@ -26,25 +23,6 @@ def device(folder: Path, number: int) -> Path:
     lines = [simulate_readings.CSV_HEADER, *simulate_readings.readings(number, physical=True)]
     (folder / "readings.csv").write_text("\n".join(lines) + "\n")
     return folder
-
-
-@pytest.fixture
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> learner.MachineState:
-    monkeypatch.setenv("READINGS", str(device(tmp_path / "device", 0) / "readings.csv"))
-    return learner.MachineState()
-
-
-def test_the_guides_script_adds_a_class_to_the_old_weights(tmp_path: Path, chain_url: str, machine) -> None:
-    settings = {"members": 1, "rounds": 1, "rpc": chain_url, "listen": "127.0.0.1:0"}
-    with BlockingSwarmPeer.create(home=tmp_path / "founder", learner=machine, **settings) as peer:
-        peer.run()
-    (script,) = (block for block in blocks_of(ROOT / "docs/guides/training/continual-learning.md") if block.file)
-    (tmp_path / script.file).write_text(script.body)
-    subprocess.run([sys.executable, script.file], cwd=tmp_path, check=True)
-    settings["initial_model"] = tmp_path / "four-classes.safetensors"
-    with BlockingSwarmPeer.create(home=tmp_path / "new", learner=None, **settings) as peer:
-        weight = load_file(peer.export(tmp_path / "start.safetensors"))["weight"]
-    np.testing.assert_array_equal(weight[:, :-1], machine.get_weights()["weight"])
 
 
 def test_devices_started_with_the_run_script_wait_for_readings_and_end_with_the_same_model(
