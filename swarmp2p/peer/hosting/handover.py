@@ -7,26 +7,31 @@
 The successor's terms are those of the old contract, or with `start_from`, come from `stated_settings`.
 """
 
-from collections.abc import Mapping, Sequence
+import logging
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
 
-from swarmp2p.control.audit.record import Record
+from swarmp2p.control.audit.record import Record, load_own_record, record_path
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.handover_format import encode_handover
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import Growth, Origin, Release, Restoration
 from swarmp2p.core.chain_view import View
+from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.handover import EarlierModel, EarlierTraining
 from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.training_summary import ModelSummary, TrainingSummary
 from swarmp2p.core.types import Digest
 from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
 from swarmp2p.peer.files.saved_models import Merge
+from swarmp2p.peer.hosting.experiments import other_experiments
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.record.merge_counter import MergeCounter
+
+_log = logging.getLogger(__name__)
 
 ANCESTORS = AdaptiveMomentumRule.heads
 """The number of models before the initial one that the momentum of any rule or method reads."""
@@ -181,27 +186,52 @@ def plan_handover(
 
 
 def plan_return(
-    terms: Manifest, roster: Roster, history: History | None, target: Release | Restoration
+    home: Path, terms: Manifest, roster: Roster, history: History | None, target: Release | Restoration
 ) -> HandoverPlan:
-    """Plan a handover from the model of a release or an order, which replaces the best one.
+    """Plan a handover from the model of a release or an order, which replaces the best one. This call blocks.
 
-    `history` needs the tally of the model's round if the swarm `terms` has merged it.
+    If `history` lacks the merges that lead to a release, they are counted in the records in the founder's `home`.
     """
     digest = bytes.fromhex(target.digest)
     contract_round = target.contract_round if target.contract == terms.contract and history is not None else 0
     merges = 0 if history is None else history.view.merged_rounds
     plan = plan_handover(terms, roster, history, Merge(contract_round, merges, digest))
     initial = plan.initial
-    if initial.digest != digest or not initial.number:  # The contributions to a model from long ago are not known.
+    if initial.digest != digest or not initial.number:  # The model is from before the swarm `terms`.
         number = target.training_round
         first = roster.first_part(terms.contract)
         same = (each for each in roster.releases.values() if each.digest == target.digest)
         round_ = next((each.round for each in same if roster.first_part(each.contract) == first), 0)
         initial = EarlierModel(digest, number, MergeTally(uncounted_merges=number), round_)
+    if initial.tally.uncounted_merges:
+        tallies = [initial.tally, *_count_released_merges(home, terms, roster, digest)]
+        initial = replace(initial, tally=max(tallies, key=lambda tally: tally.merges))
     origin = plan.origin if initial.digest == plan.initial.digest else replace(plan.origin, ancestors="")
     # If nobody validates, nothing could ever replace a best model, so the latest one has to keep standing in for it.
     best = None if plan.earlier.best is None else initial
     return replace(plan, origin=origin, earlier=replace(plan.earlier, initial=initial, best=best, needs_vote=False))
+
+
+def _count_released_merges(home: Path, terms: Manifest, roster: Roster, digest: Digest) -> Iterator[MergeTally]:
+    """Yield the merges that lead to a model, according to each swarm from which it was released."""
+    releases = [each for each in roster.releases.values() if each.digest == digest.hex()]
+    for release in releases:
+        try:
+            source = next(
+                (each for each in (terms, *other_experiments(home)) if each.contract == release.contract), None
+            )
+            if source is None:
+                continue
+            earlier = roster.earlier_training(source.contract, source.genesis)
+            if not release.contract_round:
+                yield from (each.tally for each in (earlier.initial, earlier.best) if each and each.digest == digest)
+                continue
+            own = load_own_record(record_path(home, source), source).history.tally(release.contract_round)
+        except (SwarmError, OSError) as error:
+            _log.info("Could not count the merges of the release %s: %s", release.name, error)
+            continue
+        if own.head_round == release.contract_round:
+            yield earlier.continue_tally(earlier.initial, own)
 
 
 def _inherit_model(

@@ -136,7 +136,7 @@ class MoreRounds:
             await pause_training(ctx, self._records, self._exchange)
         history = await self._read_history(order.contract_round)
         roster = ctx.site.roster.current
-        plan = plan_return(ctx.manifest, roster, history, order)
+        plan = await trio.to_thread.run_sync(plan_return, ctx.site.home.path, ctx.manifest, roster, history, order)
         plan = replace(plan, earlier=replace(plan.earlier, has_strict_votes=ctx.was_founded_strict))
         raised = roster.raised_limit(ctx.manifest.contract, history.view)
         self._report(f"The swarm follows the order to {describe_restoration(order, roster)}.")

@@ -122,7 +122,8 @@ async def find_start_model(home: Home, setup: MemberSetup, start_from: str) -> S
     terms = load_manifest(manifest)
     if read_missing_merge(home.path, terms.contract) is not None:
         raise outdated_error(home.path)
-    history = await catch_up_with_chain(home, setup, kind) if folder == home.path else None
+    start_round = release.contract_round if release is not None and release.contract == terms.contract else 0
+    history = await catch_up_with_chain(home, setup, kind, start_round) if folder == home.path else None
     roster = FounderRecords(home.path, home.key).roster.current
     if history is not None:
         start = _choose_model(history, roster, kind)
@@ -142,11 +143,10 @@ async def find_start_model(home: Home, setup: MemberSetup, start_from: str) -> S
             f"`start_from` needs the {kind} model of the experiment {name!r}, but {home.path} has no intact copy.",
             "Run that experiment until the founder has received the model from a member.",
         )
-    plan = (
-        plan_handover(terms, roster, history, start)
-        if release is None
-        else plan_return(terms, roster, history, release)
-    )
+    if release is None:
+        plan = plan_handover(terms, roster, history, start)
+    else:
+        plan = await trio.to_thread.run_sync(plan_return, home.path, terms, roster, history, release)
     plan = plan.for_experiment(f"{name}:{which}")
     best = plan.earlier.best if release is None else None
     best_path = None if best is None else await trio.to_thread.run_sync(_find_intact_model, folder, terms, best.digest)
@@ -218,11 +218,13 @@ def _find_intact_model(folder: Path, terms: Manifest, digest: Digest) -> Path | 
     return initial if digest == terms.genesis and initial.exists() and is_first_model_of(terms, initial) else None
 
 
-async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | None) -> History | None:
+async def catch_up_with_chain(
+    home: Home, setup: MemberSetup, kind: ModelKind | None, start_round: int = 0
+) -> History | None:
     """Copy the expulsions on the current chain into the roster, and return the current swarm's history.
 
     With a `kind`, the swarm's training is ended first, and that model is saved, because the members may have merged since
-    the founder last ran. The result is None if the chain cannot be read.
+    the founder last ran. The result is None if the chain cannot be read. `start_round` is as in `History.read`.
     """
     settings = NodeSettings.load(home.path)
     terms = load_manifest(setup.manifest)
@@ -234,7 +236,7 @@ async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | 
                 if not settings.genesis:
                     await stack.enter_async_context(supervise_embedded_chain(home.path, settings.chain_port))
                     contract, _ = await stack.enter_async_context(open_verified_contract_client(terms, Key.generate()))
-                    history = await _read_chain(home, terms, contract)
+                    history = await _read_chain(home, terms, contract, start_round)
                     if kind is None or (_stands_still(home, terms, history.view) and not _lacks_models(home, history)):
                         return history
                 own = setup.options
@@ -255,7 +257,7 @@ async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | 
                         member.membership.exchange,
                     )
                 while True:
-                    history = await _read_chain(home, terms, ctx.contract)
+                    history = await _read_chain(home, terms, ctx.contract, start_round)
                     if kind is None or await _fetch_and_save(ctx, history, kind):
                         break
                     await trio.sleep(CHECK_INTERVAL)
@@ -303,11 +305,11 @@ async def _fetch_and_save(ctx: Context, history: History, kind: ModelKind) -> bo
     return True
 
 
-async def _read_chain(home: Home, terms: Manifest, contract: SwarmContract) -> History:
+async def _read_chain(home: Home, terms: Manifest, contract: SwarmContract, start_round: int) -> History:
     records = FounderRecords(home.path, home.key)
     records.roster.adopt_rule(terms)
     migrate_home(home.path, records, terms.contract)
     if NodeSettings.load(home.path).partners:  # A stored project may not have run with a roster yet.
         records.record_members(await contract.state(), {})
     await keep_expulsions(records, contract, terms, home.path)
-    return await History.read(home.path, terms, contract)
+    return await History.read(home.path, terms, contract, start_round)

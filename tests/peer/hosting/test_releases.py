@@ -11,6 +11,8 @@ import pytest
 from interop.support.cli_runner import run_in_process, wait_until
 from interop.support.counting_learner import CountingLearner
 from swarmp2p import ConfigError, ContentUnavailable, FounderHome, SwarmError, load_merged_model, load_weights
+from swarmp2p.control.audit.record_tally import RecordTally
+from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import BallotRefused
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.ml.merge.tensors import write_weights
@@ -201,6 +203,32 @@ def test_a_swarm_without_validation_ends_with_its_latest_model_after_a_rollback(
         result = founder.run()
     assert (result.best, result.is_best_judged) == (result.head, False)
     assert load_weights(tmp_path / "founder")["rounds"] == 3
+
+
+@pytest.mark.parametrize("way", ["start_from", "roll_back"])
+def test_a_return_to_a_release_keeps_its_contributions(tmp_path, way):
+    learner = CountingLearner(1, limit=2, best=99)
+    with Homes(tmp_path) as homes:
+        founder = homes.create(learner, members=1, rounds=None, sync_interval=1)
+        homes.wait_for(2, "founder")
+        founder.release("v1")
+        learner.limit = 4
+        homes.wait_for(4, "founder")
+        if way == "roll_back":  # Only the record is left of an earlier contract.
+            record = RecordTally(tmp_path / "founder", load_manifest(tmp_path / "founder/swarm.toml"))
+            wait_until(lambda: record.read_stored().merges >= 2)
+        founder.close()
+
+        learner = CountingLearner(1, limit=0, best=99)
+        start_from = "default:v1" if way == "start_from" else "default"
+        founder = homes.create(learner, experiment="next", start_from=start_from, rounds=1)
+        if way == "roll_back":  # The release is now from an earlier contract.
+            founder.roll_back("v1")
+            wait_until(lambda: [order.state for order in founder.orders()] == ["done"])
+        learner.limit = 9
+        (contribution,) = founder.run().contributions
+        assert homes.count("founder") == 3
+    assert (contribution.merges, contribution.possible_merges) == (3, 3)
 
 
 def test_a_running_app_gets_tickets_and_weight_limits_from_its_home(tmp_path):
