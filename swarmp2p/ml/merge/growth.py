@@ -3,7 +3,8 @@
 The new model's untrained weights are the *template*. Each of its tensors copies entries from the old tensor with the same
 name. A model file does not say what an axis stands for, so that is inferred from the axis's old and new length:
 
-* If those are the old and the new number of classes, columns or tokens, the entries are matched by name.
+* If those are the old and the new number of classes, columns or tokens, the entries are matched by name. If they fit two of
+  these kinds, and a name has changed its position, the tensor starts untrained.
 * Any other axis that has become longer keeps its first entries. If any name has changed its position or was removed, that
   would be a guess, so the whole tensor starts untrained instead. Even so, the entries may belong elsewhere, as with an
   LSTM's stacked gates or a last row for "no object". Such a model therefore needs training before it is served.
@@ -270,11 +271,12 @@ def _require_clear_axis(
         return
     counts = {after.name: [*zip(before.shape, after.shape, strict=True)].count(axis.lengths) for before, after in pairs}
     matrices = [after.name for _, after in pairs if counts[after.name] and len(after.shape) > 1]
-    is_clear = sum(each.lengths == axis.lengths for each in axes) == 1
+    is_clear = True
     if axis.lengths[0] == axis.lengths[1]:  # A hidden layer may be as wide.
+        is_clear = sum(each.lengths == axis.lengths for each in axes) == 1
         is_clear &= max(counts.values(), default=0) == 1 and (len(matrices) <= 1 or axis.kind == "tokens")
     elif not any(counts.values()):
-        is_clear &= any(before.shape != after.shape for before, after in pairs)
+        is_clear = any(before.shape != after.shape for before, after in pairs)
     if not is_clear:
         raise SchemaMismatch(
             f"The {axis.kind} differ from those of the model to start from, and no shape shows which rows are theirs.",
@@ -292,8 +294,10 @@ def _match_tensor(
     has_unnamed_growth = False
     for lengths in zip(before.shape, after.shape, strict=True):
         old_length, new_length = lengths
-        if (axis := next((each for each in axes if each.lengths == lengths), None)) is not None:
-            if not axis.old_positions:
+        if fitting := [each for each in axes if each.lengths == lengths]:
+            axis = fitting[0]
+            is_ambiguous = len(fitting) > 1 and any(each.has_moved for each in fitting)
+            if is_ambiguous or not axis.old_positions:
                 return None
             taken.append(axis.old_positions)
             placed.append(axis.new_positions)

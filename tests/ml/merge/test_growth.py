@@ -67,6 +67,16 @@ def test_columns_and_classes_are_matched_in_one_tensor(grow):
     assert weights["weight"] == [[-1, 2], [-1, -1], [-1, 1]]
 
 
+@pytest.mark.parametrize(("classes", "columns"), [("cab", "xyz"), ("abc", "zxy")])
+def test_an_axis_that_fits_both_the_columns_and_the_classes_starts_untrained(grow, classes, columns):
+    weights, report = grow(
+        WeightsWithMetadata({"hidden": trained(4), "weight": trained(2, 1)}, classes=[*"ab"], columns=[*"xy"]),
+        WeightsWithMetadata({"hidden": fresh(4), "weight": fresh(3, 1)}, classes=[*classes], columns=[*columns]),
+    )
+    assert weights == {"hidden": [1, 2, 3, 4], "weight": [[-1], [-1], [-1]]}
+    assert (report.new_tensors, report.needs_training) == (["weight"], True)
+
+
 def embedding(make, tokens):
     return WeightsWithMetadata({"embedding": make(len(tokens), 1)}, vocabulary=tokens)
 
