@@ -61,6 +61,12 @@ from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
 
 _log = logging.getLogger(__name__)
 _FLOAT32_ERROR = 1e-6
+_PREPROCESSING_SETTINGS = {
+    keras.layers.Discretization: ("bin_boundaries",),
+    keras.layers.Normalization: ("input_mean", "input_variance"),
+    keras.layers.Rescaling: ("scale", "offset"),
+}
+"""The attributes in which Keras's layers keep numbers that are often computed from the data, but are no weights."""
 _active_fit_thread_local = threading.local()
 """Thread-local state whose `loop` attribute holds the `TrainingLoop` of this thread's unfinished `fit` call.
 
@@ -127,7 +133,7 @@ class KerasModel:
         self._frozen_check = FrozenTensorCheck(
             self._fingerprint_tensors, required=self._frozen if share == "trainable" else (), expected=self._frozen
         )
-        unshared = self._frozen | _find_plain_arrays(model())
+        unshared = self._frozen | _find_plain_arrays(model()) | _find_preprocessing_settings(model())
         constants = {name: value for name, value in unshared.items() if not is_excluded_by_name(name, share)}
         has_personal_layers = not trainable <= shared_names  # The members' models then differ on purpose.
         discovered = {} if has_personal_layers else _discover_names(model(), dataset)
@@ -538,6 +544,19 @@ def _find_plain_arrays(model: keras.Model) -> dict[str, Any]:
     arrays = find_attribute_constants(layers, "call", (np.ndarray, type(keras.ops.zeros(()))))
     values = {name: keras.ops.convert_to_numpy(array) for name, array in arrays.items()}
     return {name: array for name, array in values.items() if array.dtype.kind in "biuf"}
+
+
+def _find_preprocessing_settings(model: keras.Model) -> dict[str, Any]:
+    """Return the `_PREPROCESSING_SETTINGS` as arrays. Their names count the layers of each type."""
+    settings = {}
+    for layer_type, attributes in _PREPROCESSING_SETTINGS.items():
+        layers = [layer for layer in model._flatten_layers() if isinstance(layer, layer_type)]
+        for index, layer in enumerate(layers):
+            for attribute in attributes:
+                if (value := getattr(layer, attribute, None)) is not None:
+                    array = np.asarray(keras.ops.convert_to_numpy(value), np.float32)
+                    settings[f"{index:03}.{layer_type.__name__}.{attribute}"] = array.ravel()
+    return settings
 
 
 def _describe_constants(variables: Mapping[str, Any]) -> dict[str, str]:

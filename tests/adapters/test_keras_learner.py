@@ -148,6 +148,29 @@ def test_another_array_in_a_plain_attribute_is_refused(convert) -> None:
         require_weights_match_schema(schema, make_weights(-matrix, X.reshape(-1, 8)))
 
 
+@pytest.mark.parametrize(
+    ("make_layer", "name"),
+    [
+        (lambda value: keras.layers.Discretization([0.0, value]), "000.Discretization.bin_boundaries"),
+        (lambda value: keras.layers.Normalization(mean=[value] * 4, variance=[1] * 4), "000.Normalization.input_mean"),
+        (lambda value: keras.layers.Normalization(mean=0, variance=value), "000.Normalization.input_variance"),
+        (lambda value: keras.layers.Rescaling(1 / value), "000.Rescaling.scale"),
+        (lambda value: keras.layers.Rescaling(1, offset=np.full(4, value)), "000.Rescaling.offset"),
+    ],
+)
+def test_other_preprocessing_settings_are_refused_unless_they_are_excluded(make_layer, name) -> None:
+    def make_weights(value, share=None):
+        model = keras.Sequential([keras.Input((4,)), make_layer(value), keras.layers.Dense(1)])
+        model.compile("sgd", "mse")
+        return KerasLearner(model, X, Y, share=share).get_weights()
+
+    schema = infer_weights_schema(make_weights(60))
+    require_weights_match_schema(schema, make_weights(60.0))
+    require_weights_match_schema(schema, make_weights(75, share=f"!{name}"))
+    with pytest.raises(SchemaMismatch, match=f"constant tensor {name}"):
+        require_weights_match_schema(schema, make_weights(75))
+
+
 @pytest.mark.parametrize("form", ["list", "dict of frames"])
 def test_a_model_may_have_several_inputs_and_outputs(form) -> None:
     inputs = {name: keras.Input((2,), name=name) for name in "ab"}
