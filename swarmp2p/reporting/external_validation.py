@@ -8,7 +8,7 @@ from swarmp2p.ml.detail_summary import PUBLISHED_METRIC_DECIMALS, summarize_deta
 from swarmp2p.ml.detailed_results import SiteResults
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult
 from swarmp2p.reporting.site_results import ResultFormatter, reveals_small_count
-from swarmp2p.reporting.site_tables import JsonObject, build_model_tables
+from swarmp2p.reporting.site_tables import JsonObject, build_model_tables, describe_event_class
 from swarmp2p.reporting.tables import DisplayTable
 
 
@@ -43,6 +43,7 @@ def build_validation_tables(
         return []
     main, *others = build_model_tables({"best": True, "training_round": None, "together": [], **validation}, decimals)
     note = "These sites took no part in training or selecting the model. Intervals are 95% confidence intervals."
+    note += describe_event_class(validation["sites"])
     return [
         replace(main, title=title, note=note),
         *(replace(table, title=f"{title}: {table.title}") for table in others if table.rows),

@@ -110,6 +110,7 @@ class _TableFormatter:
         note = "Each site evaluates on its own test data."
         if any(self.format_estimate(row["metrics"].get(name))[1] for row in rows for name in names):
             note += " Intervals are 95% confidence intervals."
+        note += describe_event_class(rows)
         if any(not row["summed"] and "AUC" in row["metrics"] for row in model["together"]):
             note += " The combined AUC only compares cases from the same site."
         if any(row["is_redacted"] for row in model["sites"]):
@@ -267,6 +268,14 @@ def _label_cell(row: JsonObject, key: str) -> TableCell:
     if key == "cases" and "classes" in row:
         return _test_sample_count_cell(row)
     return f"{row[key]:.2f}" if key == "expected" else str(row[key]), ""
+
+
+def describe_event_class(rows: Sequence[JsonObject]) -> str:
+    """Return the sentence to append to a note, which names the event if a row has the counts of two classes."""
+    for row in rows:
+        if len(classes := [*(row["classes"] or ())]) == 2:
+            return f" The second class, {classes[1]!r}, counts as the event, so sensitivity is its recall."
+    return ""
 
 
 def _test_sample_count_cell(row: JsonObject) -> TableCell:

@@ -39,6 +39,11 @@ The lower threshold applies to a label that needs its rare classes.
 """
 _FORM_OPTION_PATTERN = re.compile(r"yes|no|\d(_(?!.*(@|\d{4})).{1,40})?")
 """Answers that a form offers anyway, such as "2" or "2_fair". The draft lists them however few people have them."""
+_NO_EVENT_PATTERN = re.compile(
+    r"(no|not|non|without)[ _-].+|no|none|absent|neg|negative|normal|healthy|benign|controls?|censored"
+    r"|alive|living|lived|survived|survival|survivor|discharged|recovered|.+[ _-]free"
+)
+"""Classes that mean that the outcome has not occurred. Reports take the second of two classes as the event."""
 
 
 class _UnusableColumn(Exception):
@@ -209,7 +214,17 @@ def _draft_text_column_toml_lines(
     ):
         categories = [spelled.get(normalize_text(word), word) for word in pair]
         return _format_categories(profile, categories, "" if is_label else UNLISTED_VALUES_AS_MISSING)
-    return _format_categories(profile, *_choose_categories(profile, person_keys, is_label))
+    categories, other = _choose_categories(profile, person_keys, is_label)
+    if is_label:
+        categories = _put_event_second(categories)
+    return _format_categories(profile, categories, other)
+
+
+def _put_event_second(classes: list[str]) -> list[str]:
+    """Return two classes with the one first that means no event, such as "survived". Others keep their order."""
+    if len(classes) != 2:
+        return classes
+    return sorted(classes, key=lambda word: not _NO_EVENT_PATTERN.fullmatch(word.casefold()))
 
 
 def _format_categories(profile: ColumnProfile, categories: Sequence[str], other: str) -> list[str]:

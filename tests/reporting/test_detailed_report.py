@@ -243,3 +243,13 @@ def test_predictors_come_from_the_model_and_only_from_the_agreed_dictionary(tmp_
     assert "6 values" in description.describe_tensors()
     (tmp_path / "data.toml").write_bytes(text.replace(b"years", b"months"))
     assert ModelDescription.read(manifest, tmp_path, tmp_path, []) == ModelDescription()
+
+
+@pytest.mark.parametrize("public", [False, True])
+def test_the_tables_name_the_class_that_counts_as_the_event(public):
+    died = np.arange(200) < 50
+    results = ClassificationResults(
+        np.where(died, "died", "survived"), np.linspace(0.9, 0.1, 200), classes=["survived", "died"], calibration=True
+    )
+    performance, *_ = build_site_tables(results_by_site(board_with(results), public=public), "accuracy")
+    assert "The second class, 'died', counts as the event" in performance.note

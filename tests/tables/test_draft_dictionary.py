@@ -275,3 +275,22 @@ def test_a_partner_may_have_a_rare_value_that_the_founder_lacks(tmp_path, caplog
 def test_rare_numbered_answers_are_not_merged_with_other_rare_values(tmp_path):
     rows = [(word, answer(at)) for at, word in enumerate(["0_no"] * 30 + ["1_yes", "ask Meier", "2_77012"])]
     assert drafted(tmp_path, "aspirin,sick", rows)[1]["aspirin"]["categories"] == ["0_no", "1_yes", "other"]
+
+
+@pytest.mark.parametrize(
+    "classes",
+    [
+        ["survived", "died"],
+        ["alive", "dead"],
+        ["Not readmitted", "Admitted again"],
+        ["normal", "abnormal"],
+        ["control", "case"],
+        ["left", "right"],
+        ["died", "survived", "transferred"],
+    ],
+)
+def test_the_event_is_the_second_of_two_drafted_classes(classes: list[str], tmp_path: Path) -> None:
+    rows = "".join(f"{20 + at % 37},{classes[at % len(classes)]}\n" for at in range(90))
+    (tmp_path / "mine.csv").write_text(f"age,outcome\n{rows}")
+    fields = tomllib.loads(draft_dictionary(tmp_path / "mine.csv")[0])["fields"]
+    assert fields[-1]["categories"] == classes
