@@ -274,7 +274,7 @@ class SklearnLearner(FittedEstimatorAdapter):
             `OneHotEncoder`, also inside a `ColumnTransformer`. These steps use the statistics of all members' data and
             the agreed categories. Any step that learns nothing from the values works too, such as `Normalizer` or
             `HashingVectorizer`. A regressor or its pipeline may be wrapped in a `TransformedTargetRegressor` with a
-            `StandardScaler`, which scales `y` by all members' data.
+            `StandardScaler`, which scales `y` by all members' data, or with a function such as `np.log1p`.
         x: The training samples, one per row, in a form that the estimator accepts. Without rows, the learner cannot
             train but can still provide an initial model.
         y: The training targets.
@@ -321,6 +321,8 @@ class SklearnLearner(FittedEstimatorAdapter):
             self._target_scaler, estimator = SharedTargetScaler(estimator, y, send_small_groups), estimator.regressor
         steps = estimator.steps if isinstance(estimator, Pipeline) else [("", estimator)]
         estimator = steps[-1][1]
+        if self._target_scaler is None and isinstance(estimator, TransformedTargetRegressor):
+            self._target_scaler, estimator = SharedTargetScaler(estimator, y, send_small_groups), estimator.regressor
         require_averageable_estimator(estimator)
         y = y[:, 0] if y.shape[1:] == (1,) else y
         if y.ndim > 1 and not isinstance(estimator, MLPRegressor):

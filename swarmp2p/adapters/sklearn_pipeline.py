@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from sklearn.compose import ColumnTransformer, TransformedTargetRegressor
 from sklearn.impute import SimpleImputer
 from sklearn.pipeline import FeatureUnion, Pipeline
-from sklearn.preprocessing import OneHotEncoder, StandardScaler
+from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, StandardScaler
 from sklearn.utils import _safe_indexing
 
 from swarmp2p.adapters.feature_scaler import (
@@ -213,31 +213,37 @@ class _Survey:
 
 
 class SharedTargetScaler:
-    """A scaler for a regression target that uses the mean and standard deviation of all members' data.
+    """The transformation of a regression target, which follows the rules for a pipeline's steps.
+
+    A `StandardScaler` uses the mean and standard deviation of all members' data. Others must learn nothing, as `log1p`.
 
     Args:
         wrapper: The regressor's wrapper. It is fitted in place, so that it predicts in the target's unit.
         y: This member's targets.
 
     Raises:
-        ConfigError: If the wrapper's transformer is not a `StandardScaler`.
+        ConfigError: If the wrapper's transformation is incomplete or cannot be shared.
     """
 
     PREFIX = "target."
 
     def __init__(self, wrapper: TransformedTargetRegressor, y: NDArray[Any], send_small_groups: bool = False) -> None:
-        if not isinstance(wrapper.transformer, StandardScaler):
+        transformer = wrapper.transformer
+        has_function = wrapper.func is not None
+        if has_function != (wrapper.inverse_func is not None) or (has_function and transformer is not None):
             raise ConfigError(
-                "TransformedTargetRegressor is supported in a swarm only with transformer=StandardScaler().",
-                "Apply other transformations to y yourself.",
+                "TransformedTargetRegressor needs either `transformer`, or both `func` and `inverse_func`.",
+                "Pass transformer=StandardScaler(), or a pair such as func=np.log1p, inverse_func=np.expm1.",
             )
+        if transformer is None:
+            transformer = FunctionTransformer(wrapper.func, wrapper.inverse_func, check_inverse=False)
         self._y = y[:, None] if y.ndim == 1 else y
-        self._steps = FederatedPreprocessingSteps([("scaler", wrapper.transformer)], self._y, send_small_groups)
+        self._steps = FederatedPreprocessingSteps([("scaler", transformer)], self._y, send_small_groups)
         # These are the attributes that the wrapper's `fit` would set.
-        wrapper.regressor_, wrapper.transformer_, wrapper._training_dim = wrapper.regressor, wrapper.transformer, y.ndim
+        wrapper.regressor_, wrapper.transformer_, wrapper._training_dim = wrapper.regressor, transformer, y.ndim
 
     def scale_for_training(self, rows: NDArray[Any]) -> NDArray[Any]:
-        """Return the standardized regression targets of some rows, and mark the scaling statistics as used in training,
+        """Return the transformed regression targets of some rows, and mark the scaling statistics as used in training,
         which makes them part of the model.
         """
         self._steps.mark_used()

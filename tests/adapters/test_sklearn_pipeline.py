@@ -1,5 +1,6 @@
 """Pipelines with categorical, numeric and missing values produce the same columns at all members."""
 
+import copy
 from collections.abc import Callable
 from typing import Any
 
@@ -8,14 +9,14 @@ import pandas
 import pytest
 from scipy.sparse import csr_matrix
 from sklearn.base import BaseEstimator, TransformerMixin
-from sklearn.compose import make_column_selector, make_column_transformer
+from sklearn.compose import TransformedTargetRegressor, make_column_selector, make_column_transformer
 from sklearn.decomposition import PCA
 from sklearn.feature_extraction.text import CountVectorizer, HashingVectorizer, TfidfVectorizer
 from sklearn.feature_selection import SelectKBest
 from sklearn.frozen import FrozenEstimator
 from sklearn.impute import SimpleImputer
 from sklearn.kernel_approximation import RBFSampler
-from sklearn.linear_model import SGDClassifier
+from sklearn.linear_model import SGDClassifier, SGDRegressor
 from sklearn.pipeline import Pipeline, make_pipeline, make_union
 from sklearn.preprocessing import (
     Binarizer,
@@ -279,3 +280,38 @@ def test_columns_are_compared_although_a_step_cannot_name_its_output() -> None:
 
     with pytest.raises(SchemaMismatch, match="in this order: age, visits"):
         require_weights_match_schema(infer_weights_schema(weights(NUMBERS)), weights(NUMBERS[["visits", "age"]]))
+
+
+@pytest.mark.parametrize("is_last_step", [False, True])
+@pytest.mark.parametrize(
+    ("transformation", "make_target"),
+    [
+        ({"func": np.log, "inverse_func": np.exp}, np.exp),
+        ({"func": np.log1p, "inverse_func": np.expm1}, np.expm1),
+        ({"transformer": StandardScaler()}, lambda values: 1000 * values),
+    ],
+)
+def test_a_transformed_target_is_predicted_in_its_own_unit(transformation, make_target, is_last_step, tmp_path) -> None:
+    x = np.random.default_rng(0).normal(size=(300, 2))
+    y = make_target(8 + x @ [0.5, -0.3])
+
+    def build() -> Any:
+        regressor, arguments = SGDRegressor(random_state=0), copy.deepcopy(transformation)
+        if is_last_step:
+            return make_pipeline(StandardScaler(), TransformedTargetRegressor(regressor, **arguments))
+        return TransformedTargetRegressor(make_pipeline(StandardScaler(), regressor), **arguments)
+
+    history = simulate(lambda x, y: SklearnLearner(build(), x, y), (x, y), members=2, rounds=12, sync_interval=10)
+    history.save(tmp_path / "model.safetensors")
+    model = build()
+    SklearnLearner(model, x[:50], y[:50]).set_weights(load_weights(tmp_path / "model.safetensors"))
+    np.testing.assert_allclose(model.predict(x), y, rtol=0.05)
+
+
+@pytest.mark.parametrize(
+    ("transformation", "message"),
+    [({"transformer": MinMaxScaler()}, "MinMaxScaler"), ({"func": np.log}, "both `func` and `inverse_func`")],
+)
+def test_a_target_transformation_that_learns_or_has_no_inverse_is_refused(transformation, message) -> None:
+    with pytest.raises(ConfigError, match=message):
+        SklearnLearner(TransformedTargetRegressor(SGDRegressor(), **transformation), TABLE[["age"]], np.arange(1.0, 91))
