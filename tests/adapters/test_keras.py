@@ -360,6 +360,7 @@ def test_a_model_without_weights_is_refused(tmp_path: Path) -> None:
 def run_learner(swarm: LocalSwarm, name: str, epochs: int, ended: dict[str, Any]) -> None:
     net = model()
     options = swarm.options(name) if name != "again" else {**swarm.options("alice"), "after_end": "load"}
+    options = {**options, "restore_best_weights": False}  # Which round is the best depends on the random weights.
     callback = SwarmCallback(swarm.manifest, weight=len(X), validation_data=(X, Y), **options)
     done = net.fit(X, Y, batch_size=SIZE, epochs=epochs, verbose=0, callbacks=[callback])
     ended[name] = (net, callback.loop, len(done.epoch))
