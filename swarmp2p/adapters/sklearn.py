@@ -18,7 +18,7 @@ from sklearn.utils import check_random_state, gen_batches, indexable, shuffle
 from swarmp2p.adapters.earlier_batches import skip_earlier_batches
 from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.row_minimum import RowMinimum
-from swarmp2p.adapters.sklearn_auto_method import create_auto_method
+from swarmp2p.adapters.sklearn_auto_method import create_auto_method, skip_largest_steps
 from swarmp2p.adapters.sklearn_pipeline import (
     FederatedPreprocessingSteps,
     SharedTargetScaler,
@@ -389,6 +389,8 @@ class SklearnLearner(FittedEstimatorAdapter):
             self._row_minimum.count_indices(rows)
             x = self._preprocessing.transform(getattr(self._x, "iloc", self._x)[rows])
             y = self._y[rows] if self._target_scaler is None else self._target_scaler.scale_for_training(rows)
+            if not self.method.is_plain:
+                skip_largest_steps(self.estimator, x)
             for begin, end in pairwise(accumulate(map(len, batches), initial=0)):
                 self.estimator.partial_fit(getattr(x, "iloc", x)[begin:end], y[begin:end])
 

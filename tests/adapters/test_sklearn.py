@@ -12,7 +12,7 @@ import pytest
 from scipy.sparse import coo_matrix
 from sklearn.base import clone
 from sklearn.cluster import MiniBatchKMeans
-from sklearn.datasets import load_breast_cancer
+from sklearn.datasets import load_breast_cancer, load_digits
 from sklearn.decomposition import PCA, IncrementalPCA
 from sklearn.ensemble import RandomForestClassifier
 from sklearn.linear_model import LogisticRegression, Perceptron, SGDClassifier, SGDRegressor
@@ -340,3 +340,17 @@ def test_resizing_a_dataframe_in_place_warns_and_keeps_rows_with_their_targets(
         learner.train(2)
     assert resized.estimator.coef_ == untouched.estimator.coef_
     assert caplog.text.count("the 20 rows") == 1
+
+
+def test_the_default_learning_rate_combines_sites_with_different_classes():
+    x, y = load_digits(return_X_y=True)
+    x, sites = x / 16, np.digitize(y, [5, 8])
+    is_test = np.arange(len(y)) % 4 == 0
+
+    def make_learner(member):
+        own = (sites == member) & ~is_test
+        return SklearnLearner(SGDClassifier(random_state=0), x[own], y[own], classes=range(10), batch_size=128)
+
+    weights = simulate(make_learner, members=3, rounds=20, sync_interval=5).final
+    predicted = (x[is_test] @ weights["coef_"].T + weights["intercept_"]).argmax(1)
+    assert (predicted == y[is_test]).mean() > 0.9
