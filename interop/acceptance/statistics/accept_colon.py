@@ -53,7 +53,8 @@ def test_the_report_has_all_sizes_and_intervals_and_the_pooled_curves(tmp_path):
         assert pd.read_csv(report / f"{name}_coefficients_tidy.csv").notna().all(axis=None)
     steps = pd.read_csv(report / "survival_tidy.csv")
     for arm, rows in table.groupby("rx"):
-        times, curve = np.ceil(rows.time / 30) * 30, steps[steps.strata == arm]
+        times = 30 * np.ceil(rows.time / 30).where(rows.status == 1, np.floor(rows.time / 30 + 0.5).clip(lower=1))
+        curve = steps[steps.strata == arm]
         pooled = SurvfuncRight(times, rows.status)
         expected = pooled.surv_prob[np.searchsorted(pooled.surv_times, curve.time, "right") - 1]
         np.testing.assert_allclose(curve.estimate, expected.round(4))

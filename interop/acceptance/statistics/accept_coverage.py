@@ -161,7 +161,7 @@ def test_performance_on_a_held_out_site(sites, rows):
 def draw_follow_up(rng, rates, grid=None):
     dies, lost = rng.exponential(1 / rates), rng.uniform(0.5, 3, len(rates))
     if grid is not None:
-        lost = grid[np.searchsorted(grid, lost)]  # Rounding a censoring time up would bias the estimates.
+        lost = grid[np.searchsorted(grid, lost)]
     return SiteTimeToEventData(np.minimum(dies, lost), dies <= lost, grid)
 
 

@@ -66,7 +66,7 @@ site_effects = false
 leave_one_site_out = false
 """
 _SURVIVAL = """\
-# Kaplan-Meier curves and a Cox model. Times are rounded up to multiples of `interval`, and censored at `horizon`.
+# Kaplan-Meier curves and a Cox model. Times are rounded to multiples of `interval`, and censored at `horizon`.
 # [survival]
 # time = "months"
 # event = "died"  # Unless it is 1 or yes for an event, and 0 or no otherwise, also set `event_value`.

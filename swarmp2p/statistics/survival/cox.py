@@ -92,8 +92,8 @@ class CoxLearner(_CoxLearner):
         time: The follow-up time of each case.
         event: 1 or `True` if the follow-up ended in the event, and 0 if the case is censored.
         sites: The number of members that have cases.
-        times: The time grid that all sites agreed on. Each time is rounded up to the grid, and times beyond its end are
-            censored there.
+        times: The time grid that all sites agreed on. An event's time is rounded up to the grid, and a censored one to
+            the nearest point. Times beyond its end are censored there.
         ties: The method for events at the same time, `"efron"` or `"breslow"`.
         penalty: The strength of a ridge penalty on the standardized coefficients, like `theta` of R's `ridge`.
         min_count: The site withholds sums that the coefficients concentrate on fewer cases. Sites may differ in this.

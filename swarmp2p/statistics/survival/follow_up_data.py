@@ -24,7 +24,7 @@ class SurvivalAnalysisSampleSizes:
     events: int
     """The number of events up to the end of the time grid."""
     rounded: int
-    """The number of cases whose time is not on the grid and was rounded up to the next grid point."""
+    """The number of cases whose time is not on the grid and was rounded to it."""
     beyond: int
     """The number of cases that were followed beyond the end of the grid and count as censored there."""
 
@@ -36,7 +36,7 @@ class SurvivalAnalysisSampleSizes:
         """
         lines = [f"{what}: {self.sites} site{'s' * (self.sites != 1)}, {self.cases} cases, {self.events} events"]
         if self.rounded:
-            lines.append(f"{self.rounded} follow-up times were rounded up to the next point of the time grid")
+            lines.append(f"{self.rounded} follow-up times were rounded to the time grid")
         if self.beyond:
             lines.append(f"{self.beyond} cases were followed beyond the time grid, and are censored at its last point")
         return "\n".join(lines)
@@ -48,7 +48,8 @@ class SiteTimeToEventData:
     Args:
         time: The follow-up time of each case.
         event: 1 or `True` for an event, and 0 for a censored case.
-        grid: The time points to round up to, or `None` to keep the times as they are.
+        grid: The time points to round to, or `None` to keep the times as they are. An event counts at the next point,
+            and a censored case at the nearest one, so that its time at risk is not overstated on average.
 
     Attributes:
         times: The grid, or the distinct times if there is no grid.
@@ -81,6 +82,9 @@ class SiteTimeToEventData:
         self.time_index = np.minimum(index, len(self.times) - 1)
         self.event: NDArray[np.bool_] = (event == 1) & within_grid
         rounded = self.times[self.time_index] > time * (1 + TIME_GRID_TOLERANCE)
+        earlier = np.maximum(self.time_index - 1, 0)
+        is_nearer_to_earlier = time - self.times[earlier] < self.times[self.time_index] - time
+        self.time_index = np.where((event == 0) & is_nearer_to_earlier, earlier, self.time_index)
         self.counts = np.array([len(time), self.event.sum(), rounded.sum(), (~within_grid).sum()], np.float64)
 
     def __len__(self) -> int:

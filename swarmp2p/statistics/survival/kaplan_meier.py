@@ -187,8 +187,8 @@ class KaplanMeierLearner(SummaryStatisticsLearner[KaplanMeier]):
         event: 1 or `True` if the follow-up ended in the event, and 0 if the case is censored.
         group: The group of each case. With `None`, all cases form one curve.
         sites: The number of members that have cases.
-        times: The time grid that all sites agreed on. Each time is rounded up to the grid, and times beyond its end are
-            censored there.
+        times: The time grid that all sites agreed on. An event's time is rounded up to the grid, and a censored one to
+            the nearest point. Times beyond its end are censored there.
         groups: All groups that any site may have, in the same order at all sites. Defaults to the categories of
             `group`.
 

@@ -68,7 +68,8 @@ def test_stratified_model_uses_exact_times_without_a_grid() -> None:
 
 def test_coarse_grid_matches_a_fit_on_rounded_times() -> None:
     model = fitted(PATIENTS, times=[12, 24, 36])
-    months = np.minimum(np.ceil(PATIENTS.months / 12) * 12, 36)
+    years = np.where(PATIENTS.died, np.ceil(PATIENTS.months / 12), np.floor(PATIENTS.months / 12 + 0.5))
+    months = np.clip(years * 12, 12, 36)
     require_central(model, PATIENTS.assign(months=months, died=PATIENTS.died & (PATIENTS.months <= 36)))
     assert model.beyond == (PATIENTS.months > 36).sum() > 0
 

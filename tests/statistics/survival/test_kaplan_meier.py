@@ -66,12 +66,17 @@ def test_times_between_and_beyond_grid_points_are_counted_and_reported() -> None
     found = alone([0, 2, 2.5, 4, 4.5, 9], [1, 1, 0, 1, 1, 0], times=[2, 4])
     curve = found.curves["all"]
     assert (found.events, found.rounded, found.beyond) == (3, 2, 2)
-    assert (curve.at_risk.tolist(), curve.events.tolist(), curve.censored.tolist()) == ([6, 4], [2, 1], [0, 3])
-    assert (
-        "2 follow-up times were rounded up to the next point of the time grid\n"
-        "2 cases were followed beyond the time grid"
-    ) in str(found)
+    assert (curve.at_risk.tolist(), curve.events.tolist(), curve.censored.tolist()) == ([6, 3], [2, 1], [1, 2])
+    assert ("2 follow-up times were rounded to the time grid\n2 cases were followed beyond the time grid") in str(found)
     assert found.log_rank is None
+
+
+def test_a_coarse_grid_does_not_overstate_survival() -> None:
+    dies, lost = np.random.default_rng(0).exponential(3, (2, 5000))
+    time, event, grid = np.minimum(dies, lost), dies <= lost, np.arange(1, 13) / 4
+    exact = SurvfuncRight(time, event)
+    expected = exact.surv_prob[np.searchsorted(exact.surv_times, grid, "right") - 1]
+    np.testing.assert_allclose(alone(time, event, times=grid).curves["all"].survival, expected, atol=0.005)
 
 
 def test_times_in_float32_stay_on_their_grid() -> None:
