@@ -1,7 +1,12 @@
 """A running fleet of release 0.6.0 upgrades one device at a time. That release's code comes from the Git history."""
 
 import json
+import os
 import re
+import subprocess
+import sys
+import sysconfig
+import venv
 from contextlib import ExitStack
 
 import pytest
@@ -28,11 +33,21 @@ def released_code():
         yield code
 
 
+def install_released_validator(code, environment):
+    """Return the Python of a new environment that has our packages, but the validator that is built from `code`."""
+    venv.create(environment, symlinks=True)
+    packages = next(environment.glob("lib/python*/site-packages"))
+    (packages / "ours.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
+    build = ["go", "build", "-trimpath", "-buildvcs=false", "-o", environment / "bin"]
+    subprocess.run(build, cwd=code / "validator", env=os.environ | {"CGO_ENABLED": "0"}, check=True)
+    return environment / "bin/python"
+
+
 class Fleet:
     """Apps whose model counts the merges. The first one is the founder, and they train only round 1 while held."""
 
-    def __init__(self, stack, folder, names, **terms):
-        self.sites = {name: Site(stack, folder / name) for name in names}
+    def __init__(self, stack, folder, names, python=sys.executable, **terms):
+        self.sites = {name: Site(stack, folder / name, python) for name in names}
         self.founder = names[0]
         self.runs = {}
         self._ports = dict(zip(names, free_ports(len(names)), strict=True))
@@ -57,6 +72,7 @@ class Fleet:
 
     def upgrade(self, name):
         self.runs[name].kill()
+        self.sites[name].python = sys.executable
         self.start(name, ROOT)
 
     def hold(self):
@@ -115,8 +131,11 @@ def on_validators(order):
 )
 def test_a_fleet_upgrades_one_device_at_a_time(tmp_path, released_code, order, terms):
     first, *middle, last = order = order.split()
+    python = (
+        install_released_validator(released_code, tmp_path / "released") if "validators" in terms else sys.executable
+    )
     with ExitStack() as stack:
-        fleet = Fleet(stack, tmp_path, ["founder", *(name for name in order if name != "founder")], **terms)
+        fleet = Fleet(stack, tmp_path, ["founder", *(name for name in order if name != "founder")], python, **terms)
         fleet.found(released_code)
         for name in fleet.sites.keys() - {"founder"}:
             fleet.start(name, released_code)
@@ -129,6 +148,9 @@ def test_a_fleet_upgrades_one_device_at_a_time(tmp_path, released_code, order, t
         for name in (first, *middle):
             fleet.upgrade(name)
             del released[name]
+            if "validators" in terms and len(released) > 1:  # The upgraded seats are too few for a block.
+                fleet.runs[name].until(f"{last} runs swarmp2p-validator 0.6.0.* Upgrade the older one")
+                continue
             fleet.runs[name].until(f"{last} must upgrade swarmp2p")
             status = fleet.wait_for_pause(first, released.values())
             assert status["merged_rounds"] == 1
