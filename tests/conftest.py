@@ -1,6 +1,7 @@
 """Fixtures for all of the tests."""
 
 import gc
+import logging
 from collections.abc import Iterator
 from types import SimpleNamespace
 
@@ -36,6 +37,15 @@ def collect_garbage_after_test() -> Iterator[None]:
     reduce_gc_frequency()
     yield
     gc.collect(1)
+
+
+@pytest.fixture(autouse=True)
+def restore_log_formatters() -> Iterator[None]:
+    """Undo `--log json` of a command that ran in this process, which would change `caplog.text` in all later tests."""
+    formatters = {handler: handler.formatter for handler in logging.root.handlers}
+    yield
+    for handler, formatter in formatters.items():
+        handler.setFormatter(formatter)
 
 
 @pytest.fixture(scope="session")
