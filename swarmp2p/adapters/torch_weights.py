@@ -154,7 +154,8 @@ class TorchModel:
         self._omits_aliases = share is None or share == "trainable"  # Patterns and functions are taken literally.
         self._shares_trainable = share == "trainable"
         unnamed = selected.difference(share if isinstance(share, list) else ())
-        self._local_buffers = set() if callable(share) else _local_buffer_names(inner) & unnamed
+        pickled = {name for name, key in tensors.items() if _is_serialized_extra_state(key, state[key])}
+        self._local_buffers = set() if callable(share) else (_local_buffer_names(inner) | pickled) & unnamed
         """The buffers that stay local, unless the swarm's model has them."""
         self._unchecked_settings = (_local_buffer_names(inner) | {*filter(CLASS_WEIGHTS_NAME.search, tensors)}) & (
             unnamed - trainable
@@ -703,6 +704,11 @@ def _list_local_buffers(module: torch.nn.Module) -> list[torch.Tensor]:
         for name, buffer in layer.named_buffers(recurse=False)
         if QUEUE_NAME.search(name) or (layer is not module and _is_loss(layer))
     ]
+
+
+def _is_serialized_extra_state(key: str, tensor: torch.Tensor) -> bool:
+    """Return whether an entry of a state dict holds the bytes of an object, which an average would corrupt."""
+    return key.rpartition(".")[2] == "_extra_state" and tensor.dtype == torch.uint8
 
 
 def _is_loss(layer: torch.nn.Module) -> bool:

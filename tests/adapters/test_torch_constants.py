@@ -180,3 +180,19 @@ def test_a_queue_of_examples_and_its_pointer_stay_at_their_site() -> None:
     history = simulate(make, members=2, rounds=2, sync_interval=1)
     assert history.final.keys() == {"weight", "bias", "filter_bank", "queued_jobs_mean"}
     assert [model.queue_ptr.item() for model in models] == [4, 8]
+
+
+class PickledScale(nn.Linear):
+    def get_extra_state(self):
+        return torch.tensor([self.scale]).view(torch.uint8)
+
+    def set_extra_state(self, state):
+        self.scale = state.view(torch.float32).item()
+
+
+def test_the_bytes_of_a_layers_extra_state_are_not_averaged():
+    models = [PickledScale(2, 2) for _ in range(2)]
+    models[0].scale, models[1].scale = 1.5, 3.0
+    history = simulate(lambda member: TorchLearner(models[member], [0], lambda _: None, weight=20), members=2, rounds=2)
+    assert history.final.keys() == {"weight", "bias"}
+    assert [model.scale for model in models] == [1.5, 3.0]
