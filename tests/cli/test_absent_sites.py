@@ -2,12 +2,15 @@
 
 # ruff: noqa: F811 (the fixture `run`)
 
+import pytest
+
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.hosting.stored_role import Role, write_role
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from tests.cli.released_homes import extract, run  # noqa: F401
 
 
+@pytest.mark.integration
 def test_both_commands_list_the_unused_tickets_of_training_sites(tmp_path, run):
     home = extract("apps", tmp_path / "app") / "north/state"
     manifest = home / "swarm.toml"

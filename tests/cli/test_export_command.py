@@ -45,6 +45,7 @@ def edit_status(home, **changes):
     path.write_text(json.dumps(json.loads(path.read_text()) | {"running": False} | changes))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("flags", "kind", "round_"), [((), "best", 2), (("--latest",), "latest", 4)])
 @pytest.mark.parametrize("has_saved_models", [True, False])
 def test_the_model_has_its_round_and_cid_and_is_not_final_before_the_end(
@@ -190,6 +191,7 @@ def test_statistics_need_a_flag_even_outside_their_project(tmp_path, run):
     assert "plan" in load_file(project / "model.safetensors")
 
 
+@pytest.mark.integration
 def test_the_footer_of_the_report_has_the_same_round_as_the_export(tmp_path, run):
     project = extract("masked_table_projects", tmp_path / "sites") / "founder/heart"
     end = re.search(r"ends in round \d+ \(the contract", run("report", "--offline", cwd=project).err)[0]

@@ -23,6 +23,7 @@ def formulas_in(text):
     return [cell for cell in cells if cell.lstrip().startswith(("=", "+", "-", "@"))]
 
 
+@pytest.mark.integration
 @given(st.lists(st.text('=+-@;,"\t\r\n a', max_size=8), min_size=1, max_size=3))
 def test_no_text_becomes_a_formula(cells):
     assert formulas_in(format_csv([cells, cells])) == []

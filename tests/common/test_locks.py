@@ -102,6 +102,7 @@ def test_a_file_system_without_locks_is_named_as_the_cause(tmp_path, monkeypatch
     assert "local disk" in caught.value.hint
 
 
+@pytest.mark.integration
 def test_every_lock_is_taken_by_the_locks_module():
     sources = Path(swarmp2p.__file__).parent.rglob("*.py")
     assert [path.name for path in sources if re.search(r"\b(flock|lockf)\(", path.read_text("utf-8"))] == ["locks.py"]

@@ -50,6 +50,7 @@ def test_a_paged_list_is_indexed_like_a_list() -> None:
         pages[20]
 
 
+@pytest.mark.integration
 def test_a_long_list_needs_little_memory() -> None:
     tracemalloc.start()
     try:

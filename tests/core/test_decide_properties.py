@@ -142,6 +142,7 @@ def test_decisions_are_idempotent_and_have_no_duplicates(
     assert len(set(actions)) == len(actions)
 
 
+@pytest.mark.integration
 @given(situations, later)
 def test_a_wake_up_is_in_the_future_and_until_then_nothing_changes(
     situation: tuple[View, LocalState, Config], passed: float

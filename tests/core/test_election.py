@@ -1,5 +1,6 @@
 """Permutation, workers and ranks (docs/reference/protocol.md, section 5)."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -26,6 +27,7 @@ def test_shuffle_orders_members_by_hash(roster: int, seed: bytes) -> None:
     assert hashes == sorted(hashes)
 
 
+@pytest.mark.integration
 @given(rosters, seeds, st.data())
 def test_rank_and_worker_are_inverse(roster: int, seed: bytes, data: st.DataObject) -> None:
     order = shuffle_members(roster, seed, keccak256)

@@ -138,6 +138,7 @@ def test_random_json_raises_only_malformed_model(entries: dict[str, object]) -> 
         parse_schema(head_of(entries))
 
 
+@pytest.mark.integration
 @deterministic
 @given(models.filter(bool), st.data())
 def test_damaged_header_is_rejected_or_reported_as_different(model: Any, data: st.DataObject) -> None:

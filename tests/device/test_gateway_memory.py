@@ -190,6 +190,7 @@ def test_a_full_memory_forgets_the_oldest_device_but_no_waiting_difference(tmp_p
         open_memory(tmp_path, places=2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("known", "needed"), [(0, 3), (4, 3), (12, 6), (50, 10), (768, 12)])
 def test_a_step_waits_for_enough_devices(known, needed):
     memory = open_memory(places=1000)
@@ -234,6 +235,7 @@ def test_a_moved_device_that_uploads_in_every_round_counts_from_the_second(memor
     assert step(memory, "8") == 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("asleep", "pauses"), [(10, False), (11, True)])
 def test_rounds_pause_while_more_than_a_third_of_the_fleet_is_silent(asleep, pauses):
     memory = open_memory()

@@ -49,6 +49,7 @@ def test_devices_that_report_in_a_fixed_order_reach_their_mean(devices, speed):
     assert model == pytest.approx(targets.mean(axis=0), abs=0.1)
 
 
+@pytest.mark.integration
 def test_devices_that_the_model_fits_do_not_silence_the_last_one():
     def train_device(device, weights):
         weights[int(device == 0)] = 5

@@ -29,6 +29,7 @@ def simulate_design(rows, seed):
     return np.c_[np.ones(rows), rng.integers(2, size=(rows, 5)), rng.lognormal(size=(rows, 3))]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rows", [80, 3000])
 @pytest.mark.parametrize("size", [1, 2, 9, 10])
 def test_a_sum_of_columns_with_a_few_mistakes_isolates_those_rows(rows, size):

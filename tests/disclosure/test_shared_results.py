@@ -72,6 +72,7 @@ def cells_of(decision):
     return np.array([count for name, count in decision.items() if name != "threshold"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("count", [30, 80, 250, 1500])
 def test_no_count_below_ten_follows_from_a_shared_result(count):
     for seed in range(12):

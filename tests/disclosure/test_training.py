@@ -45,6 +45,7 @@ def send(learner, rounds=7):
     return [model := merge_round([learner], model) for _ in range(rounds)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rows", [100, 3000])
 def test_an_ordinary_table_loses_nothing(rows, caplog):
     site = simulate_site(rows)
@@ -105,6 +106,7 @@ def test_a_model_that_no_site_could_train_says_so():
     assert ["consent" in failure for failure in sites[0].failures_] == [True]
 
 
+@pytest.mark.integration
 def test_more_columns_than_patients_need_an_answer():
     site = np.random.default_rng(0).normal(size=(40, 300)), np.arange(40) % 2
     with pytest.raises(ConfigError, match="whole rows"):

@@ -61,6 +61,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_miscoded_column_is_reported_and_own_toml_corrects_it(tmp_path: Path, mistake: str) -> None:
     change, told, mend = MISTAKES[mistake]

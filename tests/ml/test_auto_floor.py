@@ -40,6 +40,7 @@ def train(**options):
     return min(seen), final["w"]
 
 
+@pytest.mark.integration
 def test_a_variance_stays_near_its_value_and_other_tensors_keep_their_momentum(tmp_path):
     stored = save(tmp_path / "stored.safetensors", (1, 1), (100, -100), has_floor=False)
     lowest_without_floor, _ = train(initial_model=stored)

@@ -85,6 +85,7 @@ def test_a_member_starts_against_its_drift_unless_it_has_overshot(tmp_path, trai
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("interval", "gain"), [(1, 2), (5, 2), (8, 3.6), (20, 10), (200, 10)])
 def test_a_short_interval_limits_the_gain_unless_the_optimizers_have_no_momentum(tmp_path, interval, gain):
     settings = {"interval": interval, "rows": lambda _: 10**6}

@@ -164,6 +164,7 @@ def test_a_new_scale_is_learned_at_once_if_most_members_see_it_and_never_if_one_
     assert max(estimate_means([20, 21, 65535], 20, masked=masked)) < 22
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("masked", [False, True])
 @pytest.mark.parametrize(("column", "sites"), [(1, 2), (0, 4)], ids=["by sex", "by age"])
 def test_different_sites_learn_an_unscaled_target_from_zero(column, sites, masked):

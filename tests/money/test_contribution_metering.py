@@ -54,6 +54,7 @@ def test_contributions_match_the_audited_run(run: Run) -> None:
         assert total.reports == ROUNDS
 
 
+@pytest.mark.integration
 def test_excluded_updates_and_unseen_attestations_are_not_credited(run: Run) -> None:
     alice = run.evidence.view.member(run.address("alice"))
     assert alice is not None

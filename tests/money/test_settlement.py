@@ -32,6 +32,7 @@ def terms(per_round: int, bps: int = 0) -> TreasuryParameters:
     return TreasuryParameters(NOBODY, NOBODY, per_round, bps, 0)
 
 
+@pytest.mark.integration
 @given(
     group=entries,
     pools=st.tuples(amounts, amounts),

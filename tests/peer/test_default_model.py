@@ -33,6 +33,7 @@ def read_home(home, *flags):
     return load_file(out), load_weights(home, *(flag.removeprefix("--") for flag in flags))
 
 
+@pytest.mark.integration
 def test_a_simulation_and_an_in_memory_swarm_give_the_best_model(tmp_path, caplog):
     simulated, north, south = overfitting(), overfitting(), overfitting()
     history = simulate(lambda: simulated, members=1, **SETTINGS)
@@ -44,6 +45,7 @@ def test_a_simulation_and_an_in_memory_swarm_give_the_best_model(tmp_path, caplo
     assert caplog.messages == []
 
 
+@pytest.mark.integration
 def test_a_peer_gives_the_best_model_also_after_a_restart_but_continues_from_the_latest(tmp_path, chain_url):
     options = {"home": tmp_path / "home", "members": 1, "rpc": chain_url, "listen": "127.0.0.1:0", **SETTINGS}
     for learner in (overfitting(), overfitting()):
@@ -57,6 +59,7 @@ def test_a_peer_gives_the_best_model_also_after_a_restart_but_continues_from_the
     assert rounds_of(learner.get_weights(), load_weights(tmp_path / "home", "latest")) == [BEST_ROUND, ROUNDS + 1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("options", "expected"), [({}, BEST_ROUND), ({"restore_best_weights": False}, ROUNDS)])
 def test_a_callback_ends_with_the_best_model(options, expected, tmp_path, chain_url):
     learner = overfitting()
@@ -87,6 +90,7 @@ def test_a_member_of_a_nested_swarm_ends_with_the_best_outer_model(tmp_path, cha
     assert {*rounds_of(learner.get_weights(), file, load_weights(options["home"]))} == {BEST_ROUND}
 
 
+@pytest.mark.integration
 async def test_a_swarm_without_an_end_gives_the_latest_model(autojump_clock, tmp_path):
     learner = overfitting()
     async with (

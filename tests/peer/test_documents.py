@@ -98,6 +98,7 @@ async def open_hosts(*, is_chain=False):
         yield ann, bob, cy
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("max_bytes", [100, 2000])
 async def test_a_document_passes_through_neighbors_at_once_and_then_all_are_quiet(autojump_clock, traffic, max_bytes):
     ann, bob, cy = (Notes(max_bytes=max_bytes) for _ in range(3))

@@ -10,6 +10,7 @@ import swarmp2p
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 
+@pytest.mark.integration
 def test_only_the_wrapper_probes_a_learner():
     probe = re.compile(r"\b(getattr|hasattr)\(\s*[^,]*learner[^,]*,|\boptional_method\b")
     package = Path(swarmp2p.__file__).parent

@@ -25,6 +25,7 @@ from tests.peer.memory_swarm_support import (
 from tests.quick_swarm import open_quick_swarm
 
 
+@pytest.mark.integration
 async def test_peers_merge_until_the_swarm_stops(tmp_path: Path) -> None:
     async with open_quick_swarm(start(SMALL), NAMES, rounds=4, folder=tmp_path, seed=SEED, k_max=1) as swarm:
         with trio.fail_after(60):
@@ -159,6 +160,7 @@ async def test_member_that_serves_corrupt_content_is_excluded(tmp_path: Path, vi
         assert not any(result.included >> dave.index & 1 for result in swarm.chain.model.results.values())
 
 
+@pytest.mark.integration
 async def test_peer_reports_its_status_and_exports_safetensors(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -74,11 +74,13 @@ def test_an_open_direction_is_refused_before_any_training(train, score, hint, tm
     assert not (tmp_path / "swarm.toml").exists()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("train", FRONT_ENDS)
 def test_a_known_name_needs_no_argument(train, tmp_path, chain_url):
     assert train(Counter(lambda n: {"rows": 10, "val_loss": abs(n - 2)}), tmp_path, chain_url) == 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("train", [in_simulation, in_memory])
 @pytest.mark.parametrize(
     ("score", "options", "best"),

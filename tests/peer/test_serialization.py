@@ -71,6 +71,7 @@ def test_to_dict_gives_cids_and_paths_as_strings(records):
     assert best.to_dict() == {"cid": head, "round": 1, "path": str(best.path), "training_round": 1}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("has_response_model", [False, True])
 async def test_fastapi_routes_return_records(records, has_response_model, monkeypatch):
     monkeypatch.delitem(encoders.ENCODERS_BY_TYPE, CID, raising=False)  # As if FastAPI had been imported last.

@@ -158,6 +158,7 @@ def test_the_default_script_of_0_5_0_is_recognized(founder):
     assert is_default_script((founder / "program/train.py").read_bytes())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("yes", "code"), [(True, None), (True, "CODE"), (False, None)])
 @pytest.mark.parametrize("change", ["nothing", "masks", "key", "script"])
 def test_plain_yes_approves_only_the_terms_of_the_earlier_fit(partner, change, yes, code):

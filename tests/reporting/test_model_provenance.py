@@ -3,6 +3,8 @@
 import csv
 from dataclasses import replace
 
+import pytest
+
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.contract_events import Enrolled, Merged, Updated
 from swarmp2p.core.contributions import Invitee, RoleNotice
@@ -46,6 +48,7 @@ def test_a_site_that_joined_after_the_best_round_is_not_in_the_model():
     assert sites_not_in_best_model_warning(board_with_best(5)) == ""
 
 
+@pytest.mark.integration
 def test_the_report_warns_of_a_missing_initial_member_without_the_name_on_its_ticket():
     board = board_with_best(8)
     board.invitees = [Invitee("absentee", None)]
@@ -86,6 +89,7 @@ def test_a_site_that_only_evaluates_is_not_in_the_model():
     assert "only evaluates" in page
 
 
+@pytest.mark.integration
 def test_the_size_of_a_masked_sum_is_qualified_if_a_site_only_evaluates():
     board = board_with_best(8)
     board.manifest = replace(board.manifest, rule="weighted_mean/1;hides=sums;top=1;wire=masked")

@@ -111,6 +111,7 @@ def test_a_role_is_described_with_the_round_of_the_training(masked):
     assert (contribution.since_round, contribution.describe_role()) == (7, "finished training before round 4")
 
 
+@pytest.mark.integration
 def test_merges_without_a_history_are_named_and_blame_no_site():
     board = SWARM.board()
     board.earlier = EarlierTraining(7, EarlierModel(board.manifest.genesis, 7, MergeTally(uncounted_merges=7)))

@@ -105,6 +105,7 @@ def test_no_total_narrows_a_small_count_down() -> None:
     assert all(counts_by_total[total] == {*range(10)} for total in range(19, 31))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("counts", "total"),
     [
@@ -150,6 +151,7 @@ def test_multiclass_results_get_a_per_class_table() -> None:
     assert [row[1][0] for row in found[1].rows] == ["20", "2", "0", "30"]
 
 
+@pytest.mark.integration
 def test_a_site_with_a_small_class_has_no_curve() -> None:
     board = board_with(cases(3, 38), cases(50, 60))
     before = report_of(board)
@@ -165,6 +167,7 @@ def test_small_aggregation_weight_is_suppressed_in_the_members_csv() -> None:
     assert f"{format_address_as_hex(SWARM.address(2))},site,<10," in report_of(board)["members.csv"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("swarm", "said"),
     [

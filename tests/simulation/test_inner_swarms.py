@@ -37,6 +37,7 @@ def test_inner_swarm_weight_is_the_sum_of_its_member_weights(members: int, size:
     assert {each["metric"] for each in history.rounds[-1].members.values()} == {history.final["mean"][0]}
 
 
+@pytest.mark.integration
 def test_inner_and_outer_swarms_use_separate_rules() -> None:
     settings: dict[str, Any] = {"members": 9, "swarm_size": 3, "rounds": 2, "inner_rounds": 2, "sync_interval": 1}
     median = simulate(Towards, inner_rule="coordinate_median", metric="accuracy", **settings)
@@ -48,6 +49,7 @@ def test_inner_and_outer_swarms_use_separate_rules() -> None:
     assert simulate(Towards, rule="fedadam", metric="accuracy", **settings).final.keys() == {"mean", "batches"}
 
 
+@pytest.mark.integration
 def test_results_ignore_the_process_count_and_baselines_train_equally_long() -> None:
     settings: dict[str, Any] = {"members": 4, "swarm_size": 2, "rounds": 2, "inner_rounds": 3, "sync_interval": 1}
     one, two = (

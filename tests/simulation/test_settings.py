@@ -88,6 +88,7 @@ def test_an_oversized_update_is_limited_as_among_real_peers(settings, caplog):
     assert history.rounds[-1].merged == str(result.head)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("settings", "named"),
     [

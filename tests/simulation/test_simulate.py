@@ -90,6 +90,7 @@ def test_seed_determines_the_result_and_global_rng_state_is_preserved() -> None:
     assert len({*first}) == 3
 
 
+@pytest.mark.integration
 def test_multiple_processes_give_the_results_of_one() -> None:
     settings: dict[str, Any] = {"members": 5, "compare": True, "rounds": 2, "rule": "fedavgm;wire=int8"}
     alone, shared = (simulate(Average, NUMBERS, processes=processes, **settings) for processes in (1, 2))

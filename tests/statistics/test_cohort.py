@@ -16,6 +16,7 @@ def test_the_heart_data_equal_pandas_and_cause_no_warning():
     assert assert_all_groups_equal_pandas(read_heart(), "ill").warnings == ()
 
 
+@pytest.mark.integration
 def test_quartiles_survive_outliers_skew_and_extreme_scales():
     rng, rows = np.random.default_rng(0), 600
     columns = {
@@ -39,11 +40,13 @@ def test_a_site_withholds_a_small_count_and_its_complement():
     assert not any(0 < (count or 0) < 10 for summary in summaries for count in (*summary.counts, summary.missing))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("declining", "described"), [((1,), []), ((1, 2), []), ((1, 2, 3), [0])])
 def test_no_site_is_described_if_subtraction_would_reveal_a_declining_one(declining, described):
     assert [*describe(read_heart(), declining).by_site] == described
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("column", "change", "phrase"),
     [

@@ -108,6 +108,7 @@ def test_a_continued_attempt_finishes_and_its_results_need_no_record():
     assert late.results().errors == {}
 
 
+@pytest.mark.integration
 @pytest.mark.enforces("nearly all weight on fewer rows")
 @pytest.mark.parametrize("analysis", [REGRESSION, POISSON], ids=["logistic", "poisson"])
 @pytest.mark.parametrize("gradient", [3e3, -3e3, 1e7])
@@ -120,6 +121,7 @@ def test_a_regression_that_false_sums_have_made_steep_gets_no_sums(analysis, gra
     assert "withholds its sums" in caplog.text
 
 
+@pytest.mark.integration
 @pytest.mark.enforces("nearly all weight on fewer rows")
 @pytest.mark.parametrize(("setting", "key"), [("", "cox.gradient"), ("stratified = false", "cox.of_events")])
 def test_a_cox_model_that_false_sums_have_made_steep_gets_no_sums(setting, key):
@@ -225,6 +227,7 @@ def test_a_miscount_of_the_agreeing_sites_stops_the_round_that_describes_them(ag
         merge(learners[1:], model)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("colluders", "is_described"), [(1, True), (2, False)])
 def test_figures_and_signs_need_two_declining_sites_beyond_the_colluders(colluders, is_described):
     table = simulate_patients(sites=4)

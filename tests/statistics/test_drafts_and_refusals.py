@@ -107,6 +107,7 @@ def test_a_draft_asks_for_the_event_or_states_its_guess(answer, event, tmp_path)
     assert f"birth = {event!r} against" in notes[0]
 
 
+@pytest.mark.integration
 def test_a_draft_leaves_out_columns_that_cannot_be_estimated(tmp_path):
     table = simulate_symptoms()[["age", "treated", "died"]]
     table = table.assign(months=12 * table.age, score=table.died + table.age / 100, lab=table.age.where(table.age < 30))
@@ -116,6 +117,7 @@ def test_a_draft_leaves_out_columns_that_cannot_be_estimated(tmp_path):
     assert all(f"  {name}: " in notes for name in ("months", "score", "lab"))
 
 
+@pytest.mark.integration
 def test_an_early_event_costs_only_the_test_of_proportional_hazards():
     table = simulate_patients().assign(time=28.0)
     table.loc[1, ["time", "event"]] = 3.0, True

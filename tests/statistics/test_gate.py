@@ -75,6 +75,7 @@ def linear(**models):
     return {"family": "linear", "models": {name: f"pressure ~ {terms}" for name, terms in models.items()}}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("counts", "own", "reason"),
     [
@@ -167,6 +168,7 @@ def test_a_site_without_a_column_withholds_only_the_model_that_needs_it():
     assert [*read_statistics(play([*learners.values()], 8)).errors] == ["regression"]
 
 
+@pytest.mark.integration
 def test_an_interaction_with_a_small_cell_at_one_site_equals_the_pooled_fit():
     table = with_smokers(9, 90, 90).astype({"ill": float})
     analysis = GATED + '[regression]\nfamily = "logistic"\nformula = "smoker * stage"\nleave_one_site_out = true'
@@ -199,6 +201,7 @@ def test_withheld_parts_have_no_sums_and_leave_the_other_results():
     assert format_results(results).count("a group by 'smoker'") == 3
 
 
+@pytest.mark.integration
 def test_a_sparse_column_loses_only_its_own_figures():
     table = PATIENTS.assign(
         age=PATIENTS.age.where(PATIENTS.ill | (PATIENTS.index == PATIENTS.ill.idxmin())),
@@ -240,6 +243,7 @@ def with_target(patterns, *targets):
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("patterns", "targets", "kind", "model"),
     [
@@ -335,6 +339,7 @@ def test_the_counts_do_not_show_a_further_category_of_the_only_patient_in_whom_t
     np.testing.assert_equal(count(0), count(1))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("field", "analysis", "lost"),
     [
@@ -518,6 +523,7 @@ def test_the_review_names_the_whole_model_if_it_is_withheld_with_its_performance
     assert "regression (performance)" not in groups.needing_consent
 
 
+@pytest.mark.integration
 def test_a_withheld_validation_by_site_sends_no_counts_by_site():
     table = PATIENTS.assign(ill=PATIENTS.ill.where(PATIENTS.site > 0, PATIENTS.index < 4))
     learners = [*make_learners(table, GATED + REGRESSION + "leave_one_site_out = true", consents=True).values()]

@@ -63,6 +63,7 @@ def test_the_first_model_is_the_same_for_any_data():
         read_statistics(first)
 
 
+@pytest.mark.integration
 def test_a_failed_analysis_does_not_stop_the_others():
     separated = PATIENTS.assign(smoker=PATIENTS.ill)
     learners = [*make_learners(separated, COHORT + REGRESSION).values()]
@@ -97,6 +98,7 @@ def test_a_round_without_each_site_exactly_once_is_repeated(present, caplog):
     assert caplog.records
 
 
+@pytest.mark.integration
 def test_changed_data_restart_all_analyses(caplog):
     # The linear model has ended by then, so its totals would otherwise describe the old data.
     linear = 'outcome = "age"\n' + COHORT + '[regression]\nfamily = "linear"\npredictors = ["smoker"]\n'

@@ -148,6 +148,7 @@ def test_a_study_needs_all_sites_and_masks_their_sums(store):
         )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("additions", "message"),
     [

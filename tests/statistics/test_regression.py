@@ -33,6 +33,7 @@ def warning_texts(result):
     return " ".join(warning.text for warning in result.warnings)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("site_effects", [False, True])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_regression_equals_that_of_the_pooled_complete_rows(table, family, site_effects):
@@ -60,6 +61,7 @@ def test_the_result_has_the_sizes_of_categories_and_sites(table):
     assert [*result.site_sizes] == [(len(rows), rows.ill.sum()) for _, rows in table.groupby("site")]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("factor", "offset"), [(1e-12, 0), (1e12, 0), (1, 1e7)])
 def test_the_unit_of_a_predictor_does_not_matter(table, factor, offset):
     plain = regress(table, "logistic", "ill", PREDICTORS).coefficients[1]
@@ -140,6 +142,7 @@ def test_overdispersed_counts_get_a_warning(table):
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["complete", "quasi", "category"])
 def test_separation_names_the_column_and_ridge_resolves_it(table, kind):
     noise = np.random.default_rng(0).random(len(table))
@@ -175,6 +178,7 @@ def test_ridge_gives_no_coefficient_to_a_predictor_that_the_site_effects_determi
     assert [warning.column for warning in result.warnings] == ["beds"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("ridge", [0, 2])
 @pytest.mark.parametrize("categories", [["0", "I", "II", "III"], ["I", "0", "II", "III"]])
 def test_an_empty_category_has_no_coefficient_and_is_never_the_reference(table, categories, ridge):

@@ -32,6 +32,7 @@ def unpack(version, tmp_path):
     return folder, model, pd.read_csv(folder / "patients.csv", dtype={"stage": "category"})
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("version", range(1, FORMAT_VERSION + 1))
 def test_an_archived_model_gives_the_pooled_results(version, tmp_path):
     _, model, table = unpack(version, tmp_path)

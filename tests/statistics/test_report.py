@@ -45,6 +45,7 @@ def test_text_from_other_sites_is_escaped_and_stale_tables_are_removed(tmp_path)
     }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "outcome", "heading"), [("linear", "pressure", "R²"), ("poisson", "visits", "rate ratio")]
 )

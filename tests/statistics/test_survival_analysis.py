@@ -70,6 +70,7 @@ def test_the_c_index_equals_a_count_of_all_pairs(event_rate):
     assert found == pytest.approx((index, np.linalg.norm(influence.sum(axis=0) + influence.sum(axis=1))))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", [bool, float])
 def test_a_diverging_cox_model_leaves_the_curves_and_names_the_column(table, dtype):
     table["marker"] = (~table.event & table.smoker).astype(dtype)

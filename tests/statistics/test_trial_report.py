@@ -25,6 +25,7 @@ def publish(table, **settings):
     return {each.name: pd.DataFrame(each.tidy) for blocks in sections for each in blocks if isinstance(each, Table)}
 
 
+@pytest.mark.integration
 def test_strata_equal_statsmodels_although_one_has_no_events_and_some_rows_have_none():
     table = PATIENTS.assign(stage=PATIENTS.stage.mask(PATIENTS.index < 20))
     table.loc[(table.site == 0) & (table.stage == "I"), "event"] = False

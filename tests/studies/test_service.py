@@ -245,6 +245,7 @@ async def test_a_withdrawal_cuts_a_node_off_from_the_local_validator(sites, monk
             assert await node.receive_some() == b""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_settled_now", [False, True])
 def test_a_finished_run_exports_its_best_model(tmp_path, is_settled_now):
     extract_archive(ARCHIVES / "studies/0f84657a.tar.xz", tmp_path)

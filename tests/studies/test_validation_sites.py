@@ -69,6 +69,7 @@ def test_metrics_beyond_the_limit_are_left_out(evaluate):
     assert (len(result.numbers), result.numbers["accuracy"]) == (100, 0.5)
 
 
+@pytest.mark.integration
 def test_oversized_details_are_left_out_with_a_warning(evaluate, caplog):
     _, result = evaluate(subgroups={name * 40: np.arange(200) % 50 for name in "abcdefgh"}, tell="exact")
     assert (result.scores.cases, result.details) == ((160, 40), None)

@@ -145,6 +145,7 @@ def test_a_code_page_has_to_be_named_and_then_refuses_utf8(tmp_path, town, encod
     assert read(tmp_path, None, TOWN, f'encoding = "{encoding}"\nencodings."t.csv" = "utf-8"').town[0] == town
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("_blocks")
 def test_a_wrong_byte_in_the_last_row_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="not in the text encoding UTF-8"):

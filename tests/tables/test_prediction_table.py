@@ -164,6 +164,7 @@ def test_a_row_with_an_unexpected_value_does_not_stop_the_others(tmp_path):
         read_prediction_table(path, DataDictionary(fields), None, (), fields)
 
 
+@pytest.mark.integration
 def test_a_wide_table_marks_shifted_rows_and_columns_but_not_chance():
     training, rows = (pd.DataFrame(part) for part in np.split(np.random.default_rng(0).standard_t(5, (60, 500)), 2))
     rows.iloc[0] += 100

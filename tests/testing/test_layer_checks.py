@@ -142,6 +142,7 @@ class CannotResume(InMemorySwarmContractClient):
             raise KeyError("nonce")
 
 
+@pytest.mark.integration
 async def test_the_memory_chain_passes():
     await check_control(in_memory(InMemorySwarmContractClient))
 
@@ -248,6 +249,7 @@ class InFiles(Weighted):
         self.mean = load_file(weights)["mean"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options", [{}, {"members": 2, "rounds": 500, "every": 3600, "rule": "fedadam", "codec": "int8", "metric": "loss"}]
 )

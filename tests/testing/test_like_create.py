@@ -92,6 +92,7 @@ async def test_real_and_memory_swarms_end_with_the_same_model(chain_url, tmp_pat
     assert in_memory["north"].mean.tolist() == real["north"].mean.tolist()
 
 
+@pytest.mark.integration
 def test_a_loss_is_minimized_and_its_target_stops_the_swarm():
     result = run_memory_swarm({"a": Weighted(4), "b": Weighted(4)}, metric="loss", target=0.6, sync_interval=1)
     assert (result.reason, result.rounds) == ("target", 3)
@@ -107,6 +108,7 @@ def test_the_options_of_a_peer_apply_to_the_founder(tmp_path):
     assert [(tmp_path / name / "content").exists() for name in learners] == [True, False]
 
 
+@pytest.mark.integration
 def test_no_round_waits_for_a_founder_without_a_learner(tmp_path):
     save_file({"mean": np.full(3, 8, np.float32)}, tmp_path / "first.safetensors")
     learners = {"founder": None, "a": Weighted(2), "b": Weighted(6)}

@@ -79,6 +79,7 @@ class KeepsTheSign(Careless):
         np.copyto(out, merge.updates(run.parts)[0])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("rule", "word"),
     [

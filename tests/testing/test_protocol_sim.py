@@ -108,6 +108,7 @@ def test_an_unbounded_sum_of_scores_is_detected(violation: str, monkeypatch: pyt
     assert any(violation in found for outcome in outcomes for found in outcome.violations)
 
 
+@pytest.mark.integration
 def test_a_seed_replays_to_the_same_trace() -> None:
     seeds = (5, 8, 11)
     traces = [run_unmutated(seed).trace for seed in seeds]

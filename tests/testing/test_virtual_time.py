@@ -134,6 +134,7 @@ class Drawing(Average):
         return super().train(interval)
 
 
+@pytest.mark.integration
 def test_each_learner_draws_the_random_numbers_of_its_own_seed():
     learners = {"north": Drawing(), "south": Drawing()}
     before = np.random.get_state()[1:3]

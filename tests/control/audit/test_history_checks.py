@@ -66,6 +66,7 @@ def text(run: Run, digest: bytes) -> str:
     return str(cid(digest, run.manifest.size))
 
 
+@pytest.mark.integration
 def test_honest_run_passes(run: Run) -> None:
     report = run.audit()
     assert report.finding is None

@@ -98,6 +98,7 @@ def test_excluded_updates_are_left_out_of_recomputation() -> None:
     assert all(each.recomputed for each in report.rounds)
 
 
+@pytest.mark.integration
 def test_pruned_updates_are_not_a_discrepancy() -> None:
     run = honest_run("alice", "bob", keep_rounds=0)
     first = run.audit(source=run.everything())

@@ -116,6 +116,7 @@ async def test_already_in_mempool_is_not_a_rejection(has_it: str, tmp_path: Path
     assert len(chain.mined) == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_lost", [False, True], ids=["one at a time", "behind a lost one"])
 async def test_second_transaction_waits_for_the_first(is_lost: bool, tmp_path: Path, autojump_clock: Clock) -> None:
     chain = Evmd(one_at_a_time=not is_lost)

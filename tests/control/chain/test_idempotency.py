@@ -259,6 +259,7 @@ async def test_interrupted_deployment_resumes_after_completed_steps(tmp_path: Pa
     assert paid(pool)[3:] == [b"policy"]
 
 
+@pytest.mark.integration
 async def test_unmined_payment_times_out(tmp_path: Path, autojump_clock: Clock) -> None:
     with pytest.raises(
         TransactionFailed, match=r"The transaction 0x\w{64} \(transfer:100\) was not mined within 180 seconds"

@@ -180,6 +180,7 @@ async def test_released_checkpoints_are_resumed(node: LogNode, tmp_path: Path, f
     assert node.scanned_blocks == 2 * RESCANNED_BLOCKS
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("arrival", [("Enrolled", ME, 1, 0, 1, 2**39), ("KeyNamed", b"\x03" * 20, ME, b"\x03" * 20)])
 async def test_a_newcomer_counts_its_updates_without_reading_earlier_ones(arrival: tuple[Any, ...]) -> None:
     earlier = [update(round_, OTHER) for round_ in range(1, 1_500)]

@@ -58,6 +58,7 @@ def simulate(minutes):
     return node.requests, finished
 
 
+@pytest.mark.integration
 def test_a_minute_at_a_tenth_of_the_capacity_causes_no_retry_storm():
     requests, finished = simulate(6)
     assert finished[1] < USUAL / 5

@@ -50,6 +50,7 @@ async def run_learner(swarm: LocalSwarm, name: str, number: float) -> None:
             pass
 
 
+@pytest.mark.integration
 def test_swarm_trains_and_passes_the_audit_on_a_rollup(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

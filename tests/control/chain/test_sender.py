@@ -62,6 +62,7 @@ async def test_a_resumed_transaction_with_too_low_a_tip_is_replaced_at_once(
     assert pending(tmp_path) == []
 
 
+@pytest.mark.integration
 async def test_resumed_transaction_fee_is_bumped_until_mined(tmp_path: Path, autojump_clock: Clock) -> None:
     """The tip that the node suggests is too low."""
     pool = Pool(least_tip=GWEI)

@@ -175,6 +175,7 @@ async def test_recent_blocks_are_read_without_the_lock_and_equal_the_stored_ones
     assert await together(dispatcher, recent) == stored[: len(recent)]
 
 
+@pytest.mark.integration
 async def test_a_member_that_reads_several_rounds_late_does_not_queue_for_the_chain(chain, monkeypatch):
     monkeypatch.setattr(rpc_methods, "_RECENT_ENTRIES_PER_SENDER", 3)
     monkeypatch.setattr(rpc_methods, "BLOCKS_PER_LOG_SCAN_BATCH", 1)

@@ -363,6 +363,7 @@ async def test_new_connection_gets_503_when_all_are_busy(
     assert (await send_request(clients.connect())).startswith(b"HTTP/1.1 200")
 
 
+@pytest.mark.integration
 @given(
     st.one_of(st.binary(max_size=300), st.text(max_size=100).map(lambda text: b"POST / HTTP/1.1\r\n" + text.encode()))
 )

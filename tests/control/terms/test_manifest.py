@@ -382,6 +382,7 @@ def test_draft_round_trips(draft: Manifest) -> None:
 _hashes = st.just(b"") | st.binary(min_size=32, max_size=32)
 
 
+@pytest.mark.integration
 @settings(max_examples=25)
 @given(
     drafts(),

@@ -70,6 +70,7 @@ async def test_undiallable_peer_falls_back_to_streams_without_an_immediate_redia
     assert mine.greeted == [origin.address]
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems are left to choose")
 async def test_send_buffer_is_small_only_on_slow_links(join: Join) -> None:
     origin, mine = join("origin"), join("mine")

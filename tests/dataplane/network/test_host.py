@@ -82,6 +82,7 @@ async def test_a_handler_that_fails_ends_only_its_stream(autojump_clock: Clock) 
             await b.open_stream(bytes(20), "/test/echo")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", ["/meshsub/1.2.0", "/meshsub/1.0.0", "/ipfs/id/1.0.0", "/ipfs/ping/1.0.0"])
 async def test_garbage_on_a_protocol_leaves_the_host_alive(protocol: str, autojump_clock: Clock) -> None:
     print("seed", SEED)

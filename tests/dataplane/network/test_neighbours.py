@@ -152,6 +152,7 @@ async def test_visit_rejects_invalid_multiaddrs(autojump_clock: Clock) -> None:
                 await a.neighbours.visit(text)
 
 
+@pytest.mark.integration
 async def test_bitswap_serves_all_files_to_members_and_only_public_ones_to_visitors(tmp_path: Path) -> None:
     source = MemoryStore()
     size = 3 * CHUNK_SIZE + 1

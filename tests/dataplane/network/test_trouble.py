@@ -170,6 +170,7 @@ async def test_closed_inbound_connections_release_their_permits(autojump_clock: 
                 await trio.sleep(0.05)
 
 
+@pytest.mark.integration
 async def test_cancelled_write_affects_only_its_stream() -> None:
     print("seed", SEED)
     rng = random.Random(SEED)
@@ -225,6 +226,7 @@ async def test_a_peer_that_restarts_is_found_again_at_once(autojump_clock: Clock
                 assert await converse(b, again.address, b"hello again") == b"hello again"
 
 
+@pytest.mark.integration
 async def test_cancelled_host_closes_its_connections(autojump_clock: Clock) -> None:
     """Otherwise peers keep the dead connections and prefer them to new ones after the host restarts."""
     async with open_host(key("a").secret) as a:

@@ -70,6 +70,7 @@ async def test_relay_is_not_asked_again_at_once_for_an_offline_member(monkeypatc
         assert len(asked) == 1
 
 
+@pytest.mark.integration
 async def test_absent_member_costs_one_request_and_calls_through_the_relay_when_it_returns(monkeypatch) -> None:
     monkeypatch.setattr(key_state, "OFFLINE_MEMBER_RETRY_DELAY", 0)
     asked: list[SecureSocket] = []
@@ -99,6 +100,7 @@ async def test_absent_member_costs_one_request_and_calls_through_the_relay_when_
             (await router._dialer.connect(OTHER.address, tls.ALPN_HTTP)).close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_port_open", [True, False])
 async def test_transfers_leave_a_relay_that_has_only_won_a_race(monkeypatch, is_port_open) -> None:
     members = frozenset(key.address for key in (MEMBER, RELAY, OTHER))

@@ -41,6 +41,7 @@ def test_only_large_tensors_that_gradients_train_are_rounded_by_default(rule, mo
     assert rule_for_model(rule, model).id == expected
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("rule", "stored", "expected"),
     [
@@ -94,6 +95,7 @@ class Solver:
         self.values = weights["w"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shape", [(1,), (64, 64)])
 @pytest.mark.parametrize("rule", [MASKED, f"{MASKED};mask_bits=16;down=plain"])
 @pytest.mark.parametrize(
@@ -106,6 +108,7 @@ def test_masks_give_the_mean_in_the_first_round(shape, rule, means, weights, exp
     assert history.final["w"] == pytest.approx(expected, rel=2e-4)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("settings", "outputs", "rounds", "tolerance"),
     [

@@ -66,6 +66,7 @@ def trees(x: Table, place: int) -> Any:
     return TreeLearner({"max_depth": 2}, data, place=place, members=2, trees=2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("make", [sgd, bayes, trees])
 def test_columns_in_another_order_are_refused(make: Callable[[Table, int], Any]) -> None:
     def hospital(order: Sequence[str]) -> Callable[[int], Any]:
@@ -88,6 +89,7 @@ def test_entirely_different_column_names_are_refused(caplog: pytest.LogCaptureFi
         compare_model_metadata(WeightsWithMetadata({}, columns=["Alter", "Druck"]).metadata, swarm)
 
 
+@pytest.mark.integration
 def test_other_class_names_are_refused_until_they_are_renamed() -> None:
     """Both sites list the sick class first, but scikit-learn sorts the names, which would invert the model."""
     x = np.random.default_rng(0).normal(size=(800, 5))

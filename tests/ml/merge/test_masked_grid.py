@@ -57,6 +57,7 @@ def random_models(scale, members, seed=0):
     ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("scale", [1e-8, 1, 1e15])
 @pytest.mark.parametrize("weights", [(1, 1, 1), (8000, 1000, 1000), (2**32 - 1, 1, 5_000_000, 77)])
 @pytest.mark.parametrize(("rule", "tolerance"), [(SMALL, 2e-3), (EXACT, 5e-7)])
@@ -73,6 +74,7 @@ def test_the_sum_is_the_weighted_mean(tmp_path, scale, weights, rule, tolerance)
         assert np.abs(merged[name] - mean).max() <= error
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("sign", [-1, 1])
 @pytest.mark.parametrize("rule", [SMALL, EXACT])
 def test_the_sum_of_64_changes_at_their_bound_does_not_wrap(tmp_path, rule, sign):
@@ -82,6 +84,7 @@ def test_the_sum_of_64_changes_at_their_bound_does_not_wrap(tmp_path, rule, sign
     assert merged["w"] == pytest.approx(model["w"], abs=1e-3)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("members", [3, 64])
 @pytest.mark.parametrize("fraction", [-0.4999, 0.4999])
 def test_the_sum_of_the_largest_fractions_does_not_wrap(tmp_path, members, fraction):
@@ -93,6 +96,7 @@ def test_the_sum_of_the_largest_fractions_does_not_wrap(tmp_path, members, fract
     assert merged["w"] == pytest.approx(model["w"], rel=1 / 500)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("shape", "tiny"),
     [

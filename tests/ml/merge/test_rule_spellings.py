@@ -7,6 +7,7 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 from tests.peer.virtual_swarm import draft_of
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("one", "other"),
     [

@@ -379,6 +379,7 @@ def test_reserved_tensor_names_and_missing_moments_are_rejected() -> None:
         rule_from_draft("fedyogi").check_schema(canonical_model_file_schema([("w", "F32", (3,))]))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "text", ["weighted_mean", "fedadam;wire=int8", *long_cases(["multi_krum", "geometric_median;wire=bf16"])]
 )
@@ -408,6 +409,7 @@ def test_memory_does_not_grow_with_the_model(text: str) -> None:
     assert peak(40) < few + CHUNK_SIZE
 
 
+@pytest.mark.integration
 def test_merge_does_not_modify_its_inputs() -> None:
     for text in IDS:
         rule = rule_from_draft(text)

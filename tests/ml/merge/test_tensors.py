@@ -347,6 +347,7 @@ def test_a_complex_tensor_is_stored_as_pairs_and_read_as_complex(
         assert loaded["pairs"].shape == (3, 2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("listed", ['["odd", "integers", "absent"]', "[3]", "{"])
 def test_a_false_list_of_complex_tensors_is_ignored(tmp_path: Path, listed: str) -> None:
     tensors = {"odd": torch.ones(3), "integers": torch.ones(2, dtype=torch.int32)}

@@ -95,6 +95,7 @@ def test_omitted_changes_follow_in_the_next_update(tmp_path: Path) -> None:
     np.testing.assert_allclose(sent + read_weights(residual)["w"][:128], 0.95 * change[:128], rtol=1e-6)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("members", "bound"), [(1, 0.013), (4, 0.04), (16, 0.1)])
 def test_the_merged_model_is_as_sparse_as_its_updates(members: int, bound: float, tmp_path: Path) -> None:
     rng = np.random.default_rng(members)

@@ -36,6 +36,7 @@ def test_calibrated_noise_covers_the_planned_steps() -> None:
     assert calibrate_noise(NOTHING, 0.1, 1, 1000.0, 1e-3) == MIN_NOISE_MULTIPLIER
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("coarse_accounting")
 def test_no_step_is_granted_from_a_nearly_exhausted_budget() -> None:
     budget = PrivacyBudget(None, 3.0, steps=20)
@@ -77,6 +78,7 @@ def test_delta_too_large_for_the_dataset_logs_a_warning(caplog: pytest.LogCaptur
     )
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("coarse_accounting")
 def test_fractional_planned_steps_are_accepted() -> None:
     budget = PrivacyBudget(None, 3.0, steps=39 / 2)  # type: ignore[arg-type]

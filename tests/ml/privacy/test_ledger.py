@@ -72,6 +72,7 @@ def test_ledger_never_undercounts_after_a_crash_at_any_byte(tmp_path: Path) -> N
     assert account(tmp_path).report()["epsilon"] > compute_epsilon(steps, DELTA)
 
 
+@pytest.mark.integration
 def test_no_step_is_granted_beyond_the_budget(tmp_path: Path) -> None:
     most = max_affordable_steps(frozenset(), NOISE, RATE, 1000, 3.0, DELTA)
     assert INTERVAL < most < 1000

@@ -75,6 +75,7 @@ def test_a_swarm_resumes_only_with_its_codec(tmp_path):
     assert differences({}, {"codec": "int4", "members": 3}) == ["`codec` is int4, but the swarm has plain"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "rule",
     ["fedavgm/1", "fedyogi/1;rate=0.5", "krum/1;wire=int8", "fedadam;codec=int8.2", "weighted_mean/1;wire=sparse"],

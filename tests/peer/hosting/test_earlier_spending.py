@@ -62,6 +62,7 @@ async def test_a_replacement_needs_the_ledger_or_new_data(tmp_path, virtual_time
         await fleet.until(lambda: new.rounds)
 
 
+@pytest.mark.integration
 async def test_the_roster_alone_tells_another_chain_which_members_have_spent(tmp_path, virtual_time):
     async with open_fleet(tmp_path, "drill") as fleet:
         await fleet.join("press", learner=Spender(tmp_path / "ledgers"))

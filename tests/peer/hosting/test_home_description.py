@@ -36,6 +36,7 @@ def disks(tmp_path, monkeypatch):
     return tmp_path
 
 
+@pytest.mark.integration
 def test_each_home_names_its_swarm_and_its_duties(disks):
     for home, manifest, role, hosts_chain in [
         ("app/north/state", "app/north/state", Role.FOUNDER, True),
@@ -88,6 +89,7 @@ def test_without_any_one_file_a_home_has_the_same_duties_or_names_the_file(tmp_p
             removed.rename(file)
 
 
+@pytest.mark.integration
 def test_an_old_home_without_its_marker_is_recognized_and_a_manual_one_takes_no_orders(disks):
     north, south = disks / "app/north/state", disks / "app/south/state"
     (north / "node.json").unlink()
@@ -101,12 +103,14 @@ def test_an_old_home_without_its_marker_is_recognized_and_a_manual_one_takes_no_
     assert describe_home(south, south / "swarm.toml").role is Role.TICKET_HOLDER
 
 
+@pytest.mark.integration
 def test_a_key_that_is_used_in_another_swarm_has_no_duties_there(disks):
     for home in ("app/north/state", "app/south/state", "missing"):
         description = describe_home(home, "fleet/founder/swarm.toml")
         assert (description.role, description.hosts_chain, description.invitation) == (Role.MANUAL, False, None)
 
 
+@pytest.mark.integration
 def test_a_later_ticket_does_not_end_the_duties_in_an_earlier_swarm(disks):
     later = Invitation.load(disks / "fleet/press/home/invitation.json")
     for name, role in [("north", Role.FOUNDER), ("south", Role.TICKET_HOLDER)]:
@@ -119,6 +123,7 @@ def test_a_later_ticket_does_not_end_the_duties_in_an_earlier_swarm(disks):
         assert (current.role, current.hosts_chain, current.settings.listen) == (Role.TICKET_HOLDER, False, [])
 
 
+@pytest.mark.integration
 def test_a_damaged_invitation_does_not_silently_end_the_duties(disks):
     home = disks / "app/south/state"
     (home / "invitation.json").write_text("{")
@@ -139,6 +144,7 @@ def test_a_remembered_manifest_is_found_after_a_move(disks):
     assert find_manifest(home.rename(disks / "app/moved")) == manifest
 
 
+@pytest.mark.integration
 def test_the_archived_location_of_a_manifest_opens(disks):
     home = (disks / "fleet/press/home").rename(disks / "home")
     shutil.copy(RELEASED / "manifest_locations/1.json", home / "manifest.json")

@@ -79,6 +79,7 @@ def test_an_adapters_choice_stays_without_that_adapter(found):
     assert (terms.metric.name, terms.metric.maximize, terms.sync_interval) == ("val_loss", False, 1)
 
 
+@pytest.mark.integration
 def test_a_protection_is_dropped_only_by_name(found):
     with pytest.raises(ConfigError, match="passed on colluders=2"):
         found({"members": 5, "colluders": 2}, {"members": 2})

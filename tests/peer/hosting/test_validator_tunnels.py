@@ -19,6 +19,7 @@ async def echo(stream):
     await stream.send_all(await stream.receive_some())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("has_seat", [True, False])
 @pytest.mark.parametrize("path", ["direct", "relayed"])
 async def test_only_the_holder_of_a_seat_reaches_a_validator(monkeypatch, has_seat, path):

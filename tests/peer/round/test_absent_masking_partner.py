@@ -1,6 +1,7 @@
 """Members whose earlier sums included a site join no masked round without it, because the difference would reveal it."""
 
 import numpy as np
+import pytest
 import trio
 
 from swarmp2p.control.terms.roster import Roster
@@ -27,6 +28,7 @@ class Counter:
         self.weights = dict(weights)
 
 
+@pytest.mark.integration
 async def test_no_member_joins_a_masked_round_until_its_partner_is_back(virtual_time, tmp_path):
     terms = {"rounds": 1, "min_updates": 3, "rule": "weighted_mean;wire=masked"}
     async with open_quick_swarm(Counter().weights, NAMES, folder=tmp_path, **terms) as swarm:

@@ -189,6 +189,7 @@ def test_implausible_receipts_are_rejected_before_signature_verification(
     assert not metering()._is_valid(CAROL.address, message())
 
 
+@pytest.mark.integration
 def test_receipt_messages_are_rate_limited_per_author_and_round(monkeypatch: pytest.MonkeyPatch) -> None:
     meter = metering()
     assert [meter._is_valid(BOB.address, message()) for _ in range(MAX_RECEIPT_MESSAGES_PER_ROUND + 2)] == [

@@ -9,6 +9,7 @@ from tests.peer.damage import Climber, zero_all
 from tests.quick_swarm import open_quick_swarm
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_damaged", [False, True])
 async def test_it_signs_again_only_in_the_next_round(tmp_path, is_damaged):
     learners = {"north": Climber(0.25), "south": Climber(0.75)}

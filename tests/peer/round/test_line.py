@@ -117,6 +117,7 @@ async def test_a_member_that_was_off_tells_a_rollback_from_other_votes(tmp_path,
         assert learner.resets == rolls_back
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("folder", "continues", "resets"), [("same", True, 0), ("same", False, 1), ("other", False, 1)]
 )

@@ -275,6 +275,7 @@ def test_an_unscaled_target_costs_no_round(tmp_path, caplog, options):
     assert not warnings_in(caplog)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options", [{"members": 1}, {"members": 3}, {"members": 4, "swarm_size": 2, "inner_rounds": 2}]
 )
@@ -286,6 +287,7 @@ def test_an_unscaled_target_costs_no_simulated_round(options):
     assert train() == train(limit_updates=False)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, {"codec": "int8"}, {"processes": 2}, {"swarm_size": 2}])
 def test_one_bad_value_ruins_no_simulated_model(options):
     def make(member):

@@ -5,6 +5,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import pytest
+
 from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.control.terms.ballot import MAX_PROPOSAL_LIFETIME_SECONDS, Ballot
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore, ballot_or_invitation_id
@@ -112,6 +114,7 @@ async def test_flooding_member_evicts_only_its_own_proposals(tmp_path: Path) -> 
     assert await offer(service, MALLORY, flood[1]), "the member is below its limit again"
 
 
+@pytest.mark.integration
 async def test_full_pool_evicts_from_members_with_the_most_proposals(tmp_path: Path) -> None:
     service = new_service(tmp_path)
     crowd = [Key.from_seed(f"crowd {number}") for number in range(MAX_PENDING_PROPOSALS // MAX_PROPOSALS_PER_MEMBER)]
