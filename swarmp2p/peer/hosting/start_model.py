@@ -157,7 +157,8 @@ async def find_start_model(home: Home, setup: MemberSetup, start_from: str) -> S
         trainers = count_last_trainers(history.view, roster.revoked)
     earlier = roster.origin_of(terms.contract).earlier_merges
     limit = terms.max_rounds if history is None else history.view.max_rounds
-    progress = f" after {plan.initial.number} rounds" if plan.initial.number else ""
+    rounds = plan.initial.number
+    progress = f" after {rounds} round{'s' * (rounds != 1)}" if rounds else ""
     subject = f"the {kind} model of {name!r}" if release is None else f"the release {release.name}"
     model_cid = cid_text(start.digest, terms.size) if release is None else cid_text(plan.initial.digest, release.size)
     return StartModel(
