@@ -11,7 +11,13 @@ from hypothesis.internal.conjecture import providers
 
 from interop.support.fork_server.popen import ForkServer, forking
 
-pytest_plugins = ["tests.harness.clocks", "tests.harness.tiers", "tests.harness.cpu_time", "tests.harness.progress"]
+pytest_plugins = [
+    "tests.harness.clocks",
+    "tests.harness.tiers",
+    "tests.harness.cpu_time",
+    "tests.harness.progress",
+    "tests.harness.opposite_ends",
+]
 
 # Every property test is seeded. The duration of an example depends on the machine's load, so it fails no test.
 settings.register_profile(
