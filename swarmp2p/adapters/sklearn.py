@@ -154,6 +154,8 @@ class FittedEstimatorAdapter(GeneralMethods, LoopModel):
         method: The training method, `"fedavg"` or `"auto"`.
     """
 
+    _has_started = False
+
     def __init__(self, estimator: Any, method: str = "fedavg") -> None:
         self.estimator = estimator
         if method != "fedavg":  # A subclass may have an attribute `method` of its own.
@@ -172,6 +174,13 @@ class FittedEstimatorAdapter(GeneralMethods, LoopModel):
 
     def _create_auto_method(self) -> CarriedTensors:
         return create_auto_method(self.estimator, self._coefficient_arrays())
+
+    def before_training(self) -> None:
+        """Let the training method prepare for the next batches."""
+        super().before_training()
+        if not (self._has_started or self.method.is_plain):
+            skip_largest_steps(self.estimator)
+        self._has_started = True
 
     def _copy_coefficients(self) -> dict[str, NDArray[Any]]:
         return {name: np.array(value) for name, value in self._coefficient_arrays().items()}
@@ -317,12 +326,10 @@ class SklearnLearner(FittedEstimatorAdapter):
         """The caller's list or DataFrame, until it is found to have been resized in place."""
         x, y = indexable(x if hasattr(x, "shape") else _to_array(x), np.asarray(y))
         self._outer_estimator, self._target_scaler = estimator, None
+        steps, estimator = _split_pipeline(estimator)
         if isinstance(estimator, TransformedTargetRegressor):
-            self._target_scaler, estimator = SharedTargetScaler(estimator, y, send_small_groups), estimator.regressor
-        steps = estimator.steps if isinstance(estimator, Pipeline) else [("", estimator)]
-        estimator = steps[-1][1]
-        if self._target_scaler is None and isinstance(estimator, TransformedTargetRegressor):
-            self._target_scaler, estimator = SharedTargetScaler(estimator, y, send_small_groups), estimator.regressor
+            self._target_scaler = SharedTargetScaler(estimator, y, send_small_groups)
+            steps, estimator = (steps, estimator.regressor) if steps else _split_pipeline(estimator.regressor)
         require_averageable_estimator(estimator)
         y = y[:, 0] if y.shape[1:] == (1,) else y
         if y.ndim > 1 and not isinstance(estimator, MLPRegressor):
@@ -338,7 +345,7 @@ class SklearnLearner(FittedEstimatorAdapter):
         self.weight = len(y)
         self._evaluate = require_callable("evaluate", evaluate)
         fit_arguments = {"classes": resolve_class_labels(estimator, y, classes)} if is_classifier(estimator) else {}
-        self._preprocessing = FederatedPreprocessingSteps(steps[:-1], x, send_small_groups)
+        self._preprocessing = FederatedPreprocessingSteps(steps, x, send_small_groups)
         require_matching_feature_count(estimator, self._preprocessing.zero_row)
         if not hasattr(estimator, "n_features_in_"):
             _initialize_coefficients(estimator, self._preprocessing.zero_row, y, fit_arguments)
@@ -389,8 +396,6 @@ class SklearnLearner(FittedEstimatorAdapter):
             self._row_minimum.count_indices(rows)
             x = self._preprocessing.transform(getattr(self._x, "iloc", self._x)[rows])
             y = self._y[rows] if self._target_scaler is None else self._target_scaler.scale_for_training(rows)
-            if not self.method.is_plain:
-                skip_largest_steps(self.estimator, x)
             for begin, end in pairwise(accumulate(map(len, batches), initial=0)):
                 self.estimator.partial_fit(getattr(x, "iloc", x)[begin:end], y[begin:end])
 
@@ -439,6 +444,11 @@ class SklearnLearner(FittedEstimatorAdapter):
         self._preprocessing.set_weights(weights)
         if self._target_scaler is not None:
             self._target_scaler.set_weights(weights)
+
+
+def _split_pipeline(estimator: Any) -> tuple[list[tuple[str, Any]], Any]:
+    """Return the preprocessing steps, if there are any, and the final estimator."""
+    return ([*estimator.steps[:-1]], estimator.steps[-1][1]) if isinstance(estimator, Pipeline) else ([], estimator)
 
 
 def _to_array(rows: Any) -> NDArray[Any]:

@@ -26,7 +26,7 @@ from sklearn.svm import SVC, LinearSVC
 
 from swarmp2p import ConfigError, Learner, SchemaMismatch, simulate
 from swarmp2p.adapters.numpy import NumpyLearner
-from swarmp2p.adapters.sklearn import SklearnLearner, SwarmCallback
+from swarmp2p.adapters.sklearn import FittedEstimatorAdapter, SklearnLearner, SwarmCallback
 from swarmp2p.adapters.sklearn_bayes import GaussianNBLearner
 from swarmp2p.simulation import by_column
 from swarmp2p.testing.memory_swarm import run_all
@@ -352,5 +352,44 @@ def test_the_default_learning_rate_combines_sites_with_different_classes():
         return SklearnLearner(SGDClassifier(random_state=0), x[own], y[own], classes=range(10), batch_size=128)
 
     weights = simulate(make_learner, members=3, rounds=20, sync_interval=5).final
+    predicted = (x[is_test] @ weights["coef_"].T + weights["intercept_"]).argmax(1)
+    assert (predicted == y[is_test]).mean() > 0.9
+
+
+def test_a_callback_suits_the_default_schedule_to_the_first_rows() -> None:
+    x, y = np.tile([[3.0, 4.0], [-3.0, -4.0]], (8, 1)), [1, 0] * 8
+    model = SGDClassifier(random_state=0).partial_fit(x, y, classes=[0, 1])
+    SwarmCallback("swarm.toml", model, weight=32)._model.before_training()
+    model.partial_fit(x, y)
+    assert np.abs(model.decision_function(x)).mean() == pytest.approx(10, rel=0.01)
+    model.partial_fit(x, y)
+    assert model.t_ == pytest.approx(25 / (0.25 * model.alpha) + 16)
+    assert model.score(x, y) == 1
+    assert "partial_fit" not in vars(model)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("scale", "batch_size"), [(1 / 16, 128), (1, 8)])
+def test_a_loop_takes_small_steps_from_a_first_fit_with_large_ones(scale: float, batch_size: int) -> None:
+    x, y = load_digits(return_X_y=True)
+    x, sites = x * scale, np.digitize(y, [5, 8])
+    is_test = np.arange(len(y)) % 4 == 0
+
+    class Loop(FittedEstimatorAdapter):
+        def __init__(self, member: int) -> None:
+            self.rows = np.flatnonzero((sites == member) & ~is_test)
+            self.weight, first = len(self.rows), self.rows[:32]
+            super().__init__(SGDClassifier(random_state=0).partial_fit(x[first], y[first], range(10)), "auto")
+
+        def train(self, interval: int) -> None:
+            self.before_training()
+            for rows in np.split(self.rows, [batch_size, 32 + batch_size]):
+                self.estimator.partial_fit(X=x[rows], y=y[rows])
+            assert "partial_fit" not in vars(self.estimator)
+
+        def evaluate(self) -> None:
+            return None
+
+    weights = simulate(Loop, members=3, rounds=20, sync_interval=3).final
     predicted = (x[is_test] @ weights["coef_"].T + weights["intercept_"]).argmax(1)
     assert (predicted == y[is_test]).mean() > 0.9
