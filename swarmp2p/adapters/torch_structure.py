@@ -27,11 +27,13 @@ class ModuleStructure:
         self._share = share
         named = TensorNames(module)
         self._names = frozenset(named.tensors)
-        self._binary_masks = named.collect_names(filter(_is_binary, _list_pruning_masks(module)))
+        self.binary_masks = named.collect_names(filter(_is_binary, _list_pruning_masks(module)))
+        """The names of the pruning masks that hold only 0 and 1."""
 
-    def require_unchanged(self, shared_keys: Iterable[str], optimizers: Iterable[torch.optim.Optimizer]) -> None:
-        """Raise `LearnerFailed` if a shared tensor is gone, or an optimizer trains a new one that `share` selects."""
-        state = self._module.state_dict()
+    def require_unchanged(
+        self, state: Collection[str], shared_keys: Iterable[str], optimizers: Iterable[torch.optim.Optimizer]
+    ) -> None:
+        """Raise `LearnerFailed` if the `state` dict lacks a shared tensor, or has a new trained one that `share` selects."""
         if missing := [key for key in shared_keys if key not in state]:
             hint = BUILD_FIRST_HINT
             if f"{missing[0]}_mask" in state:
@@ -57,18 +59,6 @@ class ModuleStructure:
                 f"site would train it alone.",
                 f'{BUILD_FIRST_HINT} To keep a layer personal, exclude it by name, as in share="!head.*".',
             )
-
-    def round_pruning_masks(self, shared: Collection[str]) -> None:
-        """Turn the mean of the members' pruning masks into the mask of their weighted majority. A tie keeps a weight.
-
-        Fractions would only scale the weights down, and PyTorch prunes further only where a mask is exactly 1.
-        """
-        names = self._binary_masks.intersection(shared)
-        if not names:
-            return
-        tensors = TensorNames(self._module).tensors
-        for name in names:
-            tensors[name].copy_(tensors[name] >= 0.5)
 
 
 def _list_pruning_masks(module: torch.nn.Module) -> list[torch.Tensor]:

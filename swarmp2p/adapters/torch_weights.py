@@ -61,6 +61,7 @@ from swarmp2p.ml.merge.training_methods import parse_training_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.ml.merge.wrapped_names import OPACUS_NAME_PREFIX, WRAPPED_METADATA_KEY, has_wrapped_names, to_wrapped_name
 from swarmp2p.ml.personal_layers import PERSONAL_MODEL_PREFIX, split_personal_layers
+from swarmp2p.ml.pruning_masks import describe_masks, with_rounded_masks
 from swarmp2p.ml.tied_tensors import LOCAL_TENSORS_METADATA_KEY, TIED_TENSORS_METADATA_KEY, write_initial_model
 
 _log = logging.getLogger(__name__)
@@ -227,6 +228,7 @@ class TorchModel:
         description.metadata |= base
         description.metadata |= describe_constants(self._find_constants(local, includes_base=not base))
         description.metadata |= describe_pretrained_model(self._module, self._shared_names, self._unsupplied)
+        description.metadata |= describe_masks(self._structure.binary_masks & self._shared_names.keys())
         if self._accepts_wrapped_names:
             description.metadata[WRAPPED_METADATA_KEY] = "opacus"
         return description
@@ -300,11 +302,11 @@ class TorchModel:
         """
         self._frozen_check.check()
         optimizers = self._steps.list_optimizers()
-        self._structure.require_unchanged(self._shared_names.values(), optimizers)
+        state = self._module.state_dict()
+        self._structure.require_unchanged(state, self._shared_names.values(), optimizers)
         for optimizer in optimizers:
             self._masters.find(optimizer, self._module.parameters())
         self._overwrite_check.on_update(optimizers, self._module, self._masters, self._trained_parameters)
-        state = self._module.state_dict()
         for shared_name, name in self._shared_names.items():
             yield shared_name, gather_tensor(state[name])
 
@@ -366,7 +368,7 @@ class TorchModel:
         self._description.require_same_meaning(weights)
         weights, personal = split_personal_layers(weights)
         self._uses_wrapped_names = self._accepts_wrapped_names and has_wrapped_names(weights)
-        weights = self._without_wrapped_names(weights)
+        weights = with_rounded_masks(self._without_wrapped_names(weights), self._structure.binary_masks)
         names = {shared_name: name for shared_name, name in self._shared_names.items() if shared_name in weights}
         required = self._shared_names.keys() - self._statistics.names - self._aliases.keys() - self._local_buffers
         required -= self._additions
@@ -472,7 +474,6 @@ class TorchModel:
     def before_training(self) -> None:
         """Let the training method prepare for the next batches."""
         self._steps.ignore_other_steps()
-        self._structure.round_pruning_masks(self._shared_names)
         self.by_method.before_training()
         self._masters.follow_parameters()
         self._overwrite_check.before_training(self._steps.list_optimizers())
@@ -542,7 +543,7 @@ class TorchModel:
         Returns:
             A state dict with `weights`, and with the module's own values for all other entries.
         """
-        weights = self._without_wrapped_names(weights)
+        weights = with_rounded_masks(self._without_wrapped_names(weights), self._structure.binary_masks)
         model_weights = {name: value for name, value in weights.items() if name not in self.by_method.extra_names}
         model_weights = {
             alias: weights[name] for alias, name in self._aliases.items() if name in weights

@@ -27,10 +27,12 @@ from swarmp2p.ml.merge.tensors import (
     infer_weights_schema,
     read_schema,
     read_weights,
+    tensor_to_little_endian_bytes,
     write_weights,
     write_weights_with_framework_metadata,
 )
 from swarmp2p.ml.merge.weights_description import OPTIONAL_TENSORS_METADATA_KEY, WeightsWithMetadata, parse_json_object
+from swarmp2p.ml.pruning_masks import list_masks, with_rounded_masks
 
 TIED_TENSORS_METADATA_KEY = "swarmp2p.tied"
 """The metadata key of a JSON object that maps each alias to the name under which the tensor is stored."""
@@ -60,7 +62,8 @@ def omitted_aliases(schema: ModelFileSchema) -> dict[str, str]:
 
 
 def with_aliases(weights: Mapping[str, Array], schema: ModelFileSchema) -> dict[str, Array]:
-    """Return the `weights` of a model with the header `schema`, with each tied tensor under all its names."""
+    """Return the `weights` of a model with the header `schema`, with rounded masks, and tied tensors under all names."""
+    weights = with_rounded_masks(weights, list_masks(schema))
     return {**weights, **{alias: weights[name] for alias, name in omitted_aliases(schema).items()}}
 
 
@@ -96,13 +99,13 @@ def copy_without_aliases(source: Path, path: Path, schema: ModelFileSchema) -> N
 
 def is_loadable_as_stored(schema: ModelFileSchema) -> bool:
     """Return whether a framework can load a file with this header, so that `copy_with_aliases` would change nothing."""
-    return not omitted_aliases(schema) and with_complex_dtypes(schema) is schema
+    return not (omitted_aliases(schema) or list_masks(schema)) and with_complex_dtypes(schema) is schema
 
 
 def copy_with_aliases(source: Path, path: Path, schema: ModelFileSchema) -> None:
     """Copy the tensors of `schema` out of a swarm's model file, and store each tied tensor under all its names.
 
-    Complex tensors get their own dtype, so the result can be passed to `load_state_dict`.
+    Complex tensors get their own dtype, and pruning masks are rounded, so the result can be passed to `load_state_dict`.
     """
     aliases, stored = omitted_aliases(schema), read_schema(source).by_name()
     if aliases:
@@ -113,11 +116,18 @@ def copy_with_aliases(source: Path, path: Path, schema: ModelFileSchema) -> None
 
 
 def copy_renamed_tensors(source: Path, path: Path, schema: ModelFileSchema, stored_names: Mapping[str, str]) -> None:
-    """Copy tensors like `copy_tensors`. `stored_names` maps names in `schema` to other names in `source`."""
-    stored = read_schema(source).by_name()
+    """Copy tensors like `copy_tensors`. `stored_names` maps names in `schema` to other names in `source`.
+
+    Pruning masks are rounded.
+    """
+    stored, masks = read_schema(source).by_name(), list_masks(read_schema(source))
     with source.open("rb") as reader:
 
         def write_renamed(file: IO[bytes], tensor: TensorHeaderEntry) -> bool:
+            if (name := stored_names.get(tensor.name, tensor.name)) in masks:
+                rounded = with_rounded_masks(read_weights(source, names=[name]), masks)
+                file.write(tensor_to_little_endian_bytes(rounded[name]))
+                return True
             if tensor.name in stored_names:
                 original = stored[stored_names[tensor.name]]
                 for offset in range(original.start, original.stop, COPY_BUFFER_BYTES):

@@ -1,10 +1,17 @@
 """A module that is pruned or extended during training."""
 
+from functools import partial
+
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch.nn.utils import prune
 
-from swarmp2p import LearnerFailed, TorchLearner, simulate
+from swarmp2p import LearnerFailed, TorchLearner, load_weights, simulate
+from swarmp2p.adapters.torch_weights import TorchModel
+from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
+from swarmp2p.ml.tied_tensors import write_initial_model
+from swarmp2p.peer.files.saved_models import write_exported_model
 
 BATCHES = list(torch.randn(5, 8, 4, generator=torch.Generator().manual_seed(0)))
 
@@ -50,24 +57,43 @@ def test_added_layer_may_be_personal_or_untrained(options):
     assert train_with_added_layer(method="fedavg", **options).keys() == {"0.weight", "0.bias"}
 
 
-def test_members_continue_with_the_majority_of_their_masks():
+def test_the_round_of_pruning_has_the_majority_of_the_masks(tmp_path):
     masks = [[1, 1, 0, 0], [1, 0, 1, 0], [1, 0, 1, 1]]
+    evaluated = []
 
     def make_member(member):
         model = prune.identity(torch.nn.Linear(4, 1), "weight")
-        pending = [torch.tensor([masks[member]])]
 
-        def prune_once():
-            if pending:
-                prune.custom_from_mask(model, "weight", pending.pop())
+        def evaluate():
+            evaluated.append(model.weight_mask.tolist())
+            return {"loss": 1 / len(evaluated)}
 
-        return make_learner(model, prune_once, weight=[40, 35, 25][member])[0]
+        prune_own = partial(prune.custom_from_mask, model, "weight", torch.tensor([masks[member]]))
+        return make_learner(model, prune_own, weight=[40, 35, 25][member], evaluate=evaluate)[0]
 
-    weights = simulate(make_member, members=3, rounds=2).weights
-    assert weights["weight_mask"].tolist() == [[pytest.approx(1), 0, pytest.approx(1), 0]]
+    history = simulate(make_member, members=3, rounds=1, sync_interval=2)
+    history.save(tmp_path / "model.safetensors")
+    assert evaluated[-3:] == [[[1, 0, 1, 0]]] * 3
+    for weights in (history.weights, load_file(tmp_path / "model.safetensors")):
+        assert weights["weight_mask"].tolist() == [[1, 0, 1, 0]]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_stored_mean_of_masks_is_rounded_for_every_reader(tmp_path, dtype):
+    model = prune.identity(torch.nn.Linear(4, 1).to(dtype), "weight")
+    adapter, stored, exported = TorchModel(model), tmp_path / "stored.safetensors", tmp_path / "exported"
+    model.weight_mask.copy_(torch.tensor([1, 0.4, 0.5, 0.25]))
+    write_initial_model(adapter.get_weights(), stored)
+    write_exported_model(stored, exported, rule_from_id(DEFAULT_RULE_ID), pytest.fail)
+    readers = [load_file(exported), load_weights(stored), adapter.whole(load_file(stored))]
+    for weights in readers:
+        assert weights["weight_mask"].dtype == dtype
+        assert weights["weight_mask"].tolist() == [[1, 0, 1, 0]]
 
 
 def test_mask_that_the_user_made_fractional_is_kept():
     model = prune.custom_from_mask(torch.nn.Linear(4, 1), "weight", torch.full((1, 4), 0.25))
-    make_learner(model)[0].train(1)
+    learner, _ = make_learner(model)
+    learner.set_weights(learner.get_weights())
+    learner.train(1)
     assert model.weight_mask.tolist() == [[0.25] * 4]

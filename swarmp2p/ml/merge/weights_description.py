@@ -39,6 +39,8 @@ PRETRAINED_METADATA_KEY = "swarmp2p.pretrained"
 """The metadata key of a `PretrainedLayout`, which serves exports and is not compared."""
 XGBOOST_METADATA_KEY = "swarmp2p.xgboost"
 """The metadata key of a `BoosterLayout`, with which a model predicts without its training data."""
+MASKS_METADATA_KEY = "swarmp2p.masks"
+"""The metadata key of a JSON list with the names of the pruning masks (see `pruning_masks`), which is not compared."""
 MODEL_DESCRIPTION_METADATA_KEYS = (
     COLUMN_NAMES_METADATA_KEY,
     CLASS_NAMES_METADATA_KEY,
@@ -53,6 +55,7 @@ MODEL_DESCRIPTION_METADATA_KEYS = (
     ADAPTER_METADATA_KEY,
     PRETRAINED_METADATA_KEY,
     XGBOOST_METADATA_KEY,
+    MASKS_METADATA_KEY,
 )
 OPTIONAL_TENSORS_METADATA_KEY = "swarmp2p.optional"
 """The metadata key that lists tensors which a learner shares only if the swarm's model has them."""
