@@ -24,6 +24,7 @@ from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     translate_hpe_arguments,
 )
 from swarmp2p.adapters.keras_auto_method import create_auto_training
+from swarmp2p.adapters.keras_example_stores import VariableStoreCheck
 from swarmp2p.adapters.keras_optimizers import reset_optimizer
 from swarmp2p.adapters.keywords import CallbackKeywords, select_declared_classes
 from swarmp2p.adapters.swarm_access import SwarmAccess
@@ -133,6 +134,10 @@ class KerasModel:
         self._frozen_check = FrozenTensorCheck(
             self._fingerprint_tensors, required=self._frozen if share == "trainable" else (), expected=self._frozen
         )
+        named = shared_names if callable(share) else share if isinstance(share, list) else ()
+        self._store_check = VariableStoreCheck(
+            model, {name: variable for name, variable in self.variables.items() if name not in named}
+        )
         unshared = self._frozen | _find_plain_arrays(model()) | _find_preprocessing_settings(model())
         constants = {name: value for name, value in unshared.items() if not is_excluded_by_name(name, share)}
         has_personal_layers = not trainable <= shared_names  # The members' models then differ on purpose.
@@ -173,6 +178,7 @@ class KerasModel:
     def count_batch(self, steps: int) -> int:
         """Return the interval's optimizer steps after a batch that followed `steps`. A training loop calls this."""
         self._counted_batches += 1
+        self._store_check.after_batch({})
         return steps if self._counted_batches % self.batches_per_step else steps + 1
 
     def _fingerprint_tensors(self, names: Collection[str]) -> dict[str, TensorFingerprint]:
@@ -191,10 +197,11 @@ class KerasModel:
         """Return copies of the shared variables as NumPy arrays, by name.
 
         Raises:
-            LearnerFailed: If a variable that was left out as frozen has changed.
+            LearnerFailed: If a variable that was left out as frozen has changed, or a shared one stores single examples.
         """
         self._model()
         self._frozen_check.check()
+        self._store_check.check()
         weights = {name: keras.ops.convert_to_numpy(variable) for name, variable in self.variables.items()}
         for name, values in self._auto.update_tensors().items() if self._auto else ():
             weights[name] = values.astype(weights.get(name, values).dtype)
@@ -225,6 +232,7 @@ class KerasModel:
                 variable.assign(variable.constraint(variable))
         self._refresh_derived_state()
         self._frozen_check.start()
+        self._store_check.observe()
         if self._auto is not None:
             self._auto.on_weights_loaded(weights)
 

@@ -135,6 +135,7 @@ class KerasLearner(KerasModel):
             rows = next(self._batches)
             self.model.train_on_batch(_select_rows(self._x, rows), _select_rows(self._y, rows))
             self._row_minimum.count_indices(rows)
+            self._store_check.after_batch({})
 
     def evaluate(self) -> dict[str, float] | None:
         """Return the compiled metrics on the validation data, with the loss last, or `None` without validation data."""

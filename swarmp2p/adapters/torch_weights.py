@@ -35,6 +35,7 @@ from swarmp2p.adapters.torch_distributed import (
     shard_like,
     wait_for_all_ranks,
 )
+from swarmp2p.adapters.torch_example_stores import BufferStoreCheck
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 from swarmp2p.adapters.torch_frozen import describe_frozen_base, fingerprint_tensors
 from swarmp2p.adapters.torch_labels import find_dataset_classes, find_output_weight
@@ -162,6 +163,9 @@ class TorchModel:
             unnamed - trainable
         )
         """The tensors that seem to hold this site's settings, until a model has been loaded."""
+        self._possible_stores = set() if callable(share) or keeps_buffers else unnamed
+        """The tensors whose values leave this site, although the user has not named them."""
+        self._store_check = BufferStoreCheck()
         self._declared_names = dict(names or {})
         self._dataset_classes = find_dataset_classes(dataset)
         self._steps = OptimizerStepObserver()
@@ -298,9 +302,10 @@ class TorchModel:
 
         Raises:
             LearnerFailed: If a parameter that was left out as frozen has changed, the module has lost or gained a
-                tensor to share, or training overwrites merged models.
+                tensor to share, a shared buffer stores single examples, or training overwrites merged models.
         """
         self._frozen_check.check()
+        self._store_check.check()
         optimizers = self._steps.list_optimizers()
         state = self._module.state_dict()
         self._structure.require_unchanged(state, self._shared_names.values(), optimizers)
@@ -389,6 +394,7 @@ class TorchModel:
         torch.clear_autocast_cache()  # Inside an autocast block, it holds casts of the previous weights.
         self._frozen_check.start()
         self._personal.start()
+        self._store_check.observe(self._module, (self._possible_stores & names.keys()) - self._structure.binary_masks)
         if personal:
             self._personal.restore({name: torch.as_tensor(value) for name, value in personal.items()})
         self.by_method.on_weights_loaded(weights)
@@ -446,6 +452,7 @@ class TorchModel:
     def count_batch(self, steps: int) -> int:
         """Return the interval's optimizer steps after a batch that followed `steps`. A training loop calls this."""
         self._overwrite_check.after_batch()
+        self._store_check.count_batch()
         return self._steps.count_batch(steps)
 
     def find_trained_model(self) -> object:

@@ -195,3 +195,27 @@ def test_data_that_have_grown_start_a_whole_epoch_without_shuffling_all_rows(mon
     monkeypatch.delattr(np.random, "permutation")
     epoch = np.concatenate([next(batches) for _ in range(7)]).tolist()
     assert epoch != sorted(epoch) == [*range(100)]
+
+
+class Remembering(keras.layers.Layer):
+    def build(self, shape):
+        self.recent = self.add_weight(shape=(64, 4), initializer="zeros", trainable=False, name="recent")
+
+    def call(self, x, training=False):
+        if training:
+            self.recent.assign(keras.ops.concatenate([x, self.recent])[:64])
+        return x
+
+
+def test_a_queue_of_examples_is_refused_unless_it_stays_local():
+    def train(**options):
+        model = keras.Sequential([keras.Input((4,)), Remembering(), keras.layers.Dense(1)])
+        model.compile(keras.optimizers.SGD(0.1), "mse")
+        learner = KerasLearner(model, X, Y, batch_size=8, method="fedavg", **options)
+        learner.set_weights(learner.get_weights())
+        learner.train(3)
+        return learner.get_weights()
+
+    with pytest.raises(LearnerFailed, match=r"Training fills 000\.remembering\.recent"):
+        train()
+    assert len(train(share=["!000.remembering.recent"])) == 2
