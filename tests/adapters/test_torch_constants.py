@@ -97,7 +97,7 @@ class Projected(nn.Module):
 
     def forward(self, x):
         self.hidden = self.hidden.tanh()
-        return self.head(self._project(x)) + self.prevalence.log()
+        return self.head(self._project(x)) + (self.prevalence.log() if self.training else 0)
 
 
 @pytest.mark.parametrize("convert", [torch.clone, list, lambda values: np.flip(values.numpy())])
