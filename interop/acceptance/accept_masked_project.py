@@ -204,7 +204,7 @@ def test_two_remaining_sites_go_on_without_masks_only_by_consent(tmp_path):
         south("report")
 
 
-def test_studies_are_masked_and_outlast_a_site_that_is_lost_before_a_merge(tmp_path):
+def test_studies_are_masked_and_wait_for_a_site_that_is_lost_before_a_merge(tmp_path):
     def finish(name, sites):
         (run,) = consortium.wait_for_results(name, sites).runs
         assert run.status == "finished"
@@ -212,7 +212,7 @@ def test_studies_are_masked_and_outlast_a_site_that_is_lost_before_a_merge(tmp_p
         for site in sites:
             assert "The node masks each update" in (site.study_dir(name) / "REVIEW.md").read_text()
             log = RoundLog.load(site.study(name).runs[0].round_log_file)
-            assert (log.last_round, len(log.mask_group)) == (3, 3)
+            assert (log.last_round, len(log.mask_group)) == (3, len(sites))
         return run.finished
 
     with ExitStack() as stack:
@@ -230,6 +230,8 @@ def test_studies_are_masked_and_outlast_a_site_that_is_lost_before_a_merge(tmp_p
         # East logs a round just before it masks its update.
         wait_until(lambda: RoundLog.load(log_file).last_round == 2, consortium.logs, interval=0.002)
         east.kill_service()
-        start = finish("four", [north, south, west]).start
-        assert (start.rounds_done, len(start.sites)) == (1, 3)
+        wait_until(lambda: "which could reveal an update" in consortium.logs(), consortium.logs)
+        east.serve()
+        start = finish("four", consortium.sites).start
+        assert (start.rounds_done, len(start.sites)) == (1, 4)
         print(consortium.logs())

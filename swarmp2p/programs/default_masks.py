@@ -5,7 +5,7 @@ signed terms with the same function. A draft that asks for masks itself is left 
 """
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from swarmp2p.common.rule_spelling import DEFAULT_DRAFT_RULE, normalize_rule_spelling
@@ -69,16 +69,6 @@ def without_codec(rule: str) -> str:
 def has_default_masks(terms: Manifest) -> bool:
     """Return whether a swarm's terms are like those from `with_default_masks`."""
     return uses_secure_aggregation(terms.rule) and bool(terms.results_by_site)
-
-
-def sites_of_repeated_round(terms: Manifest, masked_with: Collection[str], remaining: Collection[str]) -> list[str]:
-    """Return the sorted sites with which a study's site may repeat a round that it has masked with `masked_with`.
-
-    Two sums from one model reveal the updates by which they differ. Default masks accept that for sites that are gone,
-    because a study that has not asked for masks must survive their loss. No other site may be left out or added.
-    """
-    may_shrink = has_default_masks(terms) and {*remaining} < {*masked_with}
-    return sorted(remaining if may_shrink else masked_with)
 
 
 def _find_obstacle(draft: Draft, sites: int, files: Mapping[str, bytes]) -> str:

@@ -6,7 +6,6 @@ from pathlib import Path
 from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.core.mask_groups import masking_group_public_keys
 from swarmp2p.peer.extension import Swarm
-from swarmp2p.programs.default_masks import sites_of_repeated_round
 from swarmp2p.programs.study_run import RoundLog, StudyRunSettings, max_repeated_rounds
 
 
@@ -54,11 +53,10 @@ class RoundGate:
         if repeats > max_repeated_rounds(self._max_rounds):
             raise _refusal(f"the run has already repeated interrupted rounds {self._log.repeats:,} times")
         group, model = self._mask_group(), self._swarm.view.head.hex()
-        allowed = sites_of_repeated_round(self._swarm.terms, self._log.mask_group, self._site_of.values())
         # The chain's host can invent a round number, but not a model.
-        if (round_ == self._log.last_round or model == self._log.model) and group != allowed:
+        if (round_ == self._log.last_round or model == self._log.model) and group != self._log.mask_group:
             # This site cannot know whether anyone has the first sum, so it adds to no other sum from the same model.
-            if {*group} < {*allowed}:
+            if {*group} < {*self._log.mask_group}:
                 self._save(replace(self._log, abandoned_swarm=self._swarm.terms.name))
             raise _refusal(f"repeating round {round_:,} with other sites could reveal one site's update")
         self._save(replace(self._log, last_round=round_, repeats=repeats, mask_group=group, model=model))

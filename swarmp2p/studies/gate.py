@@ -9,7 +9,6 @@ import time
 from collections.abc import Collection
 
 from swarmp2p.common.restore_detection import mark_as_original, was_restored
-from swarmp2p.programs.default_masks import sites_of_repeated_round
 from swarmp2p.programs.study_run import RoundLog
 from swarmp2p.studies.documents import MAX_CLOCK_DIFFERENCE, SiteId
 from swarmp2p.studies.state import Attempt, RunState, StudyState, list_studies
@@ -59,8 +58,7 @@ def objection_to_continuing(run: RunState, sites: Collection[SiteId], rounds_don
     log = RoundLog.load(run.round_log_file)
     if rounds_done < log.last_round - 1:
         return f"Continuing now would repeat round {log.last_round - 1}, which was already merged."
-    needed = sites_of_repeated_round(run.study.terms.full, log.mask_group, sites)
-    if rounds_done < log.last_round and not {*needed} <= {*sites}:
+    if rounds_done < log.last_round and not {*log.mask_group} <= {*sites}:
         return f"Continuing now would repeat round {log.last_round} with fewer sites, which could reveal an update."
     return ""
 

@@ -270,7 +270,8 @@ async def repeat_rounds(south):
 @attack
 async def repeat_a_masked_round_with_fewer_sites(south):
     await south.consortium.start("east")
-    await south.propose(proposal(*IDS, continue_after=3, terms={str(n): settings(n, rule=MASKED) for n in (3, 4)}))
+    default_masks = {str(n): settings(n, rule=MASKED, results_by_site=True) for n in (3, 4)}
+    await south.propose(proposal(*IDS, continue_after=3, terms=default_masks))
     first = await south.host(*IDS)
     await south.train()
     assert "only with the same sites" in south.reviews["north", south.study]
@@ -282,26 +283,6 @@ async def repeat_a_masked_round_with_fewer_sites(south):
     await south.host(number=3, previous=first["attempt"], rounds_done=1)
     await south.train()
     assert south.rounds["north"] == [1, 2]
-
-
-@attack
-async def drop_a_second_site_from_a_round_with_default_masks(south):
-    await south.consortium.start("east")
-    terms = {str(n): settings(n, f=0, min_updates=2, rule=MASKED, results_by_site=True) for n in (3, 4)}
-    await south.propose(proposal(*IDS, continue_after=3, terms=terms))
-    first = await south.host(*IDS)
-    await south.train()
-    assert "is repeated without this site" in south.reviews["north", south.study]
-    await lose(south, "east")
-    second = await south.host(number=2, previous=first["attempt"])
-    south.consortium.nodes["north"].left_out = [IDS["west"]]
-    await south.train()
-    assert (south.rounds["north"], south.rounds["west"]) == ([1], [1, 1])
-    south.consortium.nodes["north"].exit_code = 1
-    await settle(6)
-    await south.host(number=3, previous=second["attempt"])
-    await south.train()
-    assert south.rounds["north"] == [1, 1]
 
 
 @attack

@@ -1,7 +1,6 @@
 """For each attack, the checks that stop it: a function, a piece of its source, and the text that disables the check."""
 
 from swarmp2p.control.terms import signed_json
-from swarmp2p.programs import default_masks
 from swarmp2p.programs.study_parameters import expand_parameters
 from swarmp2p.project.round_gate import RoundGate
 from swarmp2p.studies import commands, gate, privacy_budget, quota, terms
@@ -65,15 +64,11 @@ REMOVED_CHECKS = {
     ],
     attacks.repeat_a_masked_round_with_fewer_sites: [
         (gate.objection_to_continuing, "log.mask_group", "()"),
-        (default_masks.sites_of_repeated_round, "has_default_masks(terms) and ", ""),
         (Scheduler._make_offers, "not self._may_continue(run, sites, rounds_done)", "False"),
     ],
     attacks.drop_a_site_from_a_masked_round: [
-        (RoundGate._record_update, "group != allowed", "False"),
+        (RoundGate._record_update, "group != self._log.mask_group", "False"),
         (RoundGate._record_update, " or model == self._log.model", ""),
-    ],
-    attacks.drop_a_second_site_from_a_round_with_default_masks: [
-        (RoundGate._record_update, "group != allowed", "False"),
     ],
     attacks.repeat_rounds_after_a_restore: [(gate.suspend_approvals_after_restore, "site.suspend_approval", "")],
     attacks.admit_a_stranger: [(RoundGate.on_step, "swarm.view.members", "()")],

@@ -8,7 +8,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.options import EvaluationDisclosureSettings
 from swarmp2p.peer.training.update_exposure import find_exposure
-from swarmp2p.programs.default_masks import explain_plain_updates, has_default_masks
+from swarmp2p.programs.default_masks import explain_plain_updates
 from swarmp2p.programs.program_kinds import kind_of
 from swarmp2p.programs.table_program import uses_default_model
 from swarmp2p.project.reviews.markdown import escape_plain_text, format_table, join_paragraphs
@@ -377,11 +377,6 @@ def _secure_aggregation_row(terms: Manifest, in_study: bool) -> tuple[str, str, 
         explanation += " With fewer sites, training waits. It goes on without masks only if this site approves that."
     if in_study:
         explanation += " Each site repeats an interrupted round only with the same sites."
-        if has_default_masks(terms):
-            explanation += (
-                " **If the run continues without this site, its interrupted round is repeated without this site, and "
-                "the difference between the two sums can reveal its update.**"
-            )
     elif terms.min_updates < terms.initial_members:
         explanation += (
             " **A round that is interrupted can be repeated without this site, and the difference between the two sums "

@@ -300,7 +300,10 @@ class Scheduler:
         offers = (offer for site in sites for offer in self._ctx.links.offers_of(site))
         rounds = [offer.rounds_done for offer in offers if (offer.study, offer.run) == (run.study.id, run.index)]
         if objection := objection_to_continuing(run, sites, max(0, own_rounds, *rounds)):
-            self._waiting[run.study.id] = f"{run.title}: {objection} The run waits for the absent sites."
+            self._waiting[run.study.id] = (
+                f"{run.title}: {objection} The run waits for the absent sites. If they will not return, run "
+                f"`swarmp2p study decline {run.study.directory.name}`, and propose a study without them."
+            )
         return not objection
 
     def _sites_for_next_attempt(self, run: RunState) -> tuple[SiteId, ...] | None:
