@@ -151,7 +151,7 @@ class PeerMainLoop:
         self._prefetcher = ModelUpdatePrefetcher(ctx, self._delivery)
         self._slice_streamer = ModelSliceStreamer(ctx)
         self._messages = messages = RoundMessenger(ctx, self._delivery, self._prefetcher.on_update_announced)
-        assemblies = MergedChunkSourceTracker(ctx.content, ctx.config)
+        assemblies = MergedChunkSourceTracker(ctx.content, ctx.config, ctx.view.salt)
 
         self.line = line = ModelLine(ctx)
         self._overlap_trainer = DuringMergeTrainer(ctx)

@@ -96,7 +96,7 @@ class ModelAssembler:
         leaf_lists = [current.slice_lists[digest] for digest in action.slices]
         digest = root(b"".join(leaf_lists), ctx.config.size).digest
         slices = tuple(zip(first_chunks, leaf_lists, action.slices, strict=True))
-        name = incomplete_merged_model_name(current, action.excluded)
+        name = incomplete_merged_model_name(ctx.view.salt, current, action.excluded)
         self._layouts[digest] = _MergedModelLayout(name, current.head, current.inputs, action.excluded, slices)
         ctx.record_outcome(
             peer_action_outcomes.record_merged_model_digest, current, action.excluded, action.slices, digest
@@ -137,7 +137,7 @@ class ModelAssembler:
         if current is None or (current.round, digest) != (ctx.view.head_round, ctx.view.head):
             return None
         excluded = current.submitted & ~ctx.view.included
-        name = incomplete_merged_model_name(current, excluded)
+        name = incomplete_merged_model_name(ctx.view.salt, current, excluded)
         if name not in await ctx.run_in_thread(ctx.content.assemblies):
             return None
         try:

@@ -228,16 +228,25 @@ def require_matching_learner(thread: LearnerThread, schema: ModelFileSchema) -> 
     return thread.weights_form
 
 
-def incomplete_merged_model_name(current: RoundMergeState, excluded: Bitmap) -> str:
-    """Return the name under which a round's merged model is stored while some of its chunks are still missing."""
+def _swarm_suffix(salt: Digest) -> str:
+    return f"-{salt[:6].hex()}"
+
+
+def incomplete_merged_model_name(salt: Digest, current: RoundMergeState, excluded: Bitmap) -> str:
+    """Return the name under which a round's merged model is stored while some of its chunks are still missing.
+
+    It includes the swarm's `salt`, because a home keeps its content store when it moves to another swarm.
+    """
     key = hashlib.sha256(current.inputs + excluded.to_bytes(32, "big")).hexdigest()[:32]
-    return f"round-{current.round}-{key}"
+    return f"round-{current.round}-{key}{_swarm_suffix(salt)}"
 
 
 def should_keep_incomplete_model_file(assembly: str, view: View, store: LocalState) -> bool:
     """Return whether to keep `assembly`, a merged model file whose chunks are still being collected. It is kept if it
     may yet become the swarm's current model, or already is that model and is not fully stored.
     """
+    if not assembly.endswith(_swarm_suffix(view.salt)):
+        return False
     round_ = int(assembly.split("-")[1])
     return round_ > view.head_round or (round_ == view.head_round and view.head not in store.held)
 
@@ -256,9 +265,10 @@ class MergedChunkSourceTracker:
     computation, or a result that enough members have signed.
     """
 
-    def __init__(self, content: StoreWithOptionalMethods, config: Config) -> None:
+    def __init__(self, content: StoreWithOptionalMethods, config: Config, salt: Digest) -> None:
         self._content = content
         self._config = config
+        self._salt = salt
         self._own_chunks: dict[tuple[Digest, Bitmap], set[int]] = {}
         """The chunks that this process merged itself for the sealed round, by inputs and excluded members."""
         self._claimed: dict[Bitmap, list[range]] = {}
@@ -268,7 +278,7 @@ class MergedChunkSourceTracker:
         """Return the incomplete file into which the chunks of a round's merged model are written as they are computed
         or downloaded. This call blocks.
         """
-        return self._content.assemble(incomplete_merged_model_name(current, excluded), self._config.size)
+        return self._content.assemble(incomplete_merged_model_name(self._salt, current, excluded), self._config.size)
 
     def slice_chunks(self, slice_: int, k: int) -> range:
         """Return the indices of the model file's chunks that belong to slice number `slice_`, when the file is divided

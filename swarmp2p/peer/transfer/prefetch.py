@@ -167,7 +167,7 @@ class ModelSliceStreamer:
             with download.scope, unwrapped():
                 if download.predecessor is not None:
                     await download.predecessor.ended.wait()
-                name = incomplete_merged_model_name(current, excluded)
+                name = incomplete_merged_model_name(ctx.view.salt, current, excluded)
                 # All slices start at the same time, so the lock ensures that the store is queried only once.
                 async with self._assembly_lock:
                     if name not in self._cached_assembly:

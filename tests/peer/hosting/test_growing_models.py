@@ -178,6 +178,9 @@ def test_no_home_keeps_a_file_of_a_deleted_experiment_even_if_it_was_off(tmp_pat
         founder.close()
         for record in tmp_path.glob("south/record/*"):  # A member can leave a swarm before it has recorded anything.
             record.unlink()
+        unfinished = tmp_path / "south/content/parts" / f"a-round-99-{'0' * 32}-{'0' * 12}"  # A merge in which it left.
+        unfinished.mkdir(parents=True)
+        (unfinished / "data").write_bytes(next(tmp_path.glob("south/releases/" + "?" * 64)).read_bytes())
         traces = list_traces(tmp_path / name for name in names)
         assert all(find_traces(tmp_path / name, traces) for name in names)
 

@@ -54,7 +54,7 @@ async def test_missing_slice_is_fetched_from_a_peer_that_has_only_the_whole_mode
     part = mine.assemble("round-1-x", head.size)
     for index in range(2):
         part.write_chunks(index, DATA[index * CHUNK_SIZE : (index + 1) * CHUNK_SIZE])
-    model = ModelAssembler(context, MergedChunkSourceTracker(context.content, context.config), settled)
+    model = ModelAssembler(context, MergedChunkSourceTracker(context.content, context.config, bytes(32)), settled)
     model._layouts[head.digest] = _MergedModelLayout("round-1-x", bytes(32), bytes(32), 0, slices)
     await model.fetch_file(FetchFile(head.digest, 1))
     assert mine.read(head.digest) == DATA
