@@ -429,6 +429,17 @@ def describe_excessive_weight(weight: int, max_weight: int) -> tuple[str, str]:
     )
 
 
+def require_weight_within_limit(weight: int, max_weight: int, *, is_rounded: bool = False) -> int:
+    """Return the weight of an update, or raise `LearnerFailed` if it exceeds the limit in the member's invitation.
+
+    A weight that `is_rounded` to two significant digits may exceed a limit that the exact one keeps, and counts as that.
+    """
+    is_rounded_up = is_rounded and weight == round_to_two_significant_digits(max_weight)
+    if weight > max_weight and not is_rounded_up:
+        raise LearnerFailed(*describe_excessive_weight(weight, max_weight))
+    return min(weight, max_weight)
+
+
 class ExcessiveWeight(ConfigError):
     """The error raised when a member starts with a weight that its invitation does not allow."""
 
@@ -463,20 +474,18 @@ class AggregationWeightProvider:
         self._before_training = self._read()
         return self._before_training > 0
 
-    def next_weight(self, max_weight: int | None, *, has_trained: bool = True, is_rounded: bool = False) -> int:
+    def next_weight(self, *, has_trained: bool = True) -> int:
         """Return the aggregation weight, usually the number of samples, of the model update that is being created. Call
         this in the thread that runs the user's training code.
 
         Args:
-            max_weight: The limit in the member's invitation, or None if it is not a member at the moment.
             has_trained: Whether the update has new training.
-            is_rounded: Whether the weight has two significant digits, and so may exceed a limit that the exact one keeps.
 
         Returns:
             The weight, which is 0 if the member has no data.
 
         Raises:
-            LearnerFailed: If the user's function fails, or does not return a count within the limit.
+            LearnerFailed: If the user's function fails, or does not return a count.
         """
         if not callable(self._option):
             return self._option
@@ -484,9 +493,4 @@ class AggregationWeightProvider:
         # A training loop's weight depends on what it has trained, and a learner may have just spent its budget.
         if not (weight and has_trained) or hasattr(self._option, "declared"):
             weight = self._read() or weight
-        if max_weight is None:
-            return weight
-        is_rounded_up = is_rounded and weight == round_to_two_significant_digits(max_weight)
-        if weight > max_weight and not is_rounded_up:
-            raise LearnerFailed(*describe_excessive_weight(weight, max_weight))
-        return min(weight, max_weight)
+        return weight

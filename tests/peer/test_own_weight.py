@@ -10,7 +10,7 @@ import trio
 from swarmp2p import LearnerFailed
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.contract_events import Updated
-from swarmp2p.peer.options import AggregationWeightProvider
+from swarmp2p.peer.options import AggregationWeightProvider, require_weight_within_limit
 from swarmp2p.testing.memory_swarm import MemorySwarm
 from tests.peer.swarm_support import Average
 from tests.quick_swarm import open_quick_swarm
@@ -36,9 +36,9 @@ async def test_weight_function_is_called_per_update_and_refused_above_the_invita
 
 
 def test_a_scripts_weight_is_not_refused_because_of_its_rounding() -> None:
-    assert AggregationWeightProvider(lambda: 1300).next_weight(1260, is_rounded=True) == 1260
+    assert require_weight_within_limit(1300, 1260, is_rounded=True) == 1260
     with pytest.raises(LearnerFailed, match="weight 1300 exceeds the maximum of 1240"):
-        AggregationWeightProvider(lambda: 1300).next_weight(1240, is_rounded=True)
+        require_weight_within_limit(1300, 1240, is_rounded=True)
 
 
 @pytest.mark.integration
@@ -56,7 +56,7 @@ async def test_invitation_with_a_higher_limit_is_redeemed_at_startup(tmp_path: P
 @pytest.mark.parametrize("wrong", [-1, 2.5, None, "ten"])
 async def test_invalid_weight_function_result_stops_the_peer(tmp_path: Path, wrong: Any) -> None:
     with pytest.raises(LearnerFailed, match=r"The `weight` function failed\. Invalid value .*number of local samples"):
-        AggregationWeightProvider(lambda: wrong).next_weight(10)
+        AggregationWeightProvider(lambda: wrong).next_weight()
     async with open_quick_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=1, folder=tmp_path) as swarm:
         with trio.fail_after(30), pytest.raises(LearnerFailed):
             await weights_of(swarm, "alice", lambda: wrong)
@@ -64,5 +64,5 @@ async def test_invalid_weight_function_result_stops_the_peer(tmp_path: Path, wro
 
 def test_weight_function_exception_is_wrapped_in_learner_failed() -> None:
     with pytest.raises(LearnerFailed, match="The `weight` function raised TypeError") as caught:
-        AggregationWeightProvider(len).next_weight(10)  # type: ignore[arg-type]
+        AggregationWeightProvider(len).next_weight()  # type: ignore[arg-type]
     assert isinstance(caught.value.__cause__, TypeError)

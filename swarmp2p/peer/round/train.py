@@ -8,6 +8,7 @@ from pathlib import Path
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Train
@@ -21,6 +22,7 @@ from swarmp2p.ml.merge.tensors import Weights, read_weights
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.notices.size_exchange import SizeExchange
+from swarmp2p.peer.options import require_weight_within_limit
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.peer.round.ended_loops import ForgettingCheck, has_end
 from swarmp2p.peer.round.few_rows import FewRowsCheck
@@ -38,6 +40,8 @@ _log = logging.getLogger(__name__)
 
 NEW_DATA_POLL_INTERVAL = 1.0
 """Seconds between reads of the weight of a member that sits out, or a sixtieth of the swarm's pace if that is longer."""
+WEIGHT_LIMIT_WAIT = 10.0
+"""Seconds for which a member whose weight exceeds its limit waits to hear of a higher one."""
 
 
 class LocalUpdateTrainer:
@@ -111,21 +115,30 @@ class LocalUpdateTrainer:
         """Return the aggregation weight of the next update, or 0 if the member has trained without any data."""
         ctx = self._ctx
         learner = ctx.site.learner
-        me = ctx.view.member(ctx.store.me)
-        max_weight = None if me is None else me.max_weight
-        is_rounded = learner.capabilities.is_subprocess
-        cap = ctx.site.roster.current.weight_limits.get(
-            ctx.store.me
-        )  # The founder has ordered it, so it is no mistake.
-        weight = await learner.call(
-            lambda _: ctx.site.weight.next_weight(
-                None if cap else max_weight, has_trained=has_trained, is_rounded=is_rounded
-            )
-        )
-        if cap:
-            weight = min(weight, cap, max_weight or cap)
+        weight = await learner.call(lambda _: ctx.site.weight.next_weight(has_trained=has_trained))
+        await self._wait_for_higher_limit(weight)
+        if (me := ctx.view.member(ctx.store.me)) is not None:
+            # A limit that the founder has ordered is no mistake.
+            if ordered := ctx.site.roster.current.weight_limits.get(ctx.store.me):
+                weight = min(weight, ordered, me.max_weight or ordered)
+            else:
+                weight = require_weight_within_limit(
+                    weight, me.max_weight, is_rounded=learner.capabilities.is_subprocess
+                )
         # A finished learner passes the model on, so that the members can agree to stop.
         return weight if has_trained else max(1, weight)
+
+    async def _wait_for_higher_limit(self, weight: int) -> None:
+        """If `weight` exceeds this member's limit, allow for a limit that the founder has raised in its absence."""
+        ctx = self._ctx
+        with trio.move_on_after(timeouts.adapt(WEIGHT_LIMIT_WAIT)):
+            while (
+                ctx.experiment.follows_orders
+                and (me := ctx.view.member(ctx.store.me)) is not None
+                and weight > me.max_weight
+                and ctx.site.roster.current.weight_limits.get(ctx.store.me, weight) > me.max_weight
+            ):
+                await ctx.wait_for_change()
 
     def _end_training_if_forgotten(self, round_: int) -> None:
         """Decide this before the update exists, because its submission could complete another round."""
