@@ -401,7 +401,18 @@ class FounderRecords:
         roster = self.roster.refresh()
         pending = roster.open_order(contract)
         if pending is None or (pending.action, pending.arg, pending.round) != (action, arg, round_):
-            self.sign(VoteOrder(self.next_id(), contract, action, arg, round_, ballot))
+            self.sign_order(VoteOrder(self.next_id(), contract, action, arg, round_, ballot))
+
+    def sign_order(self, order: VoteOrder) -> None:
+        """Sign an order, unless the members are leaving its swarm for an earlier model, so that none would follow it."""
+        roster = self.roster.refresh()
+        actions = [each.action for each in roster.orders if each.contract == order.contract]
+        if actions[-1:] == [RETURN] and self._now() < roster.pauses.get(order.contract, 0):
+            raise ConfigError(
+                "The swarm is in the middle of a rollback, so nothing was ordered.",
+                "Try again once that order is done.",
+            )
+        self.sign(order)
 
     def next_id(self) -> int:
         """Return an ID that is higher than that of any fact which counts."""

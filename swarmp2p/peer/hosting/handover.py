@@ -13,7 +13,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
 
+import trio
+
 from swarmp2p.control.audit.record import Record, load_own_record, record_path
+from swarmp2p.control.audit.record_writer import RecordWriter
+from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.handover_format import encode_handover
 from swarmp2p.control.terms.manifest import Manifest
@@ -23,7 +27,7 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.handover import EarlierModel, EarlierTraining
 from swarmp2p.core.merge_tally import MergeTally
-from swarmp2p.core.training_summary import ModelSummary, TrainingSummary
+from swarmp2p.core.training_summary import ModelSummary, TrainingSummary, describe_uncounted_merges
 from swarmp2p.core.types import Digest
 from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
 from swarmp2p.peer.files.saved_models import Merge
@@ -206,10 +210,33 @@ def plan_return(
     if initial.tally.uncounted_merges:
         tallies = [initial.tally, *_count_released_merges(home, terms, roster, digest)]
         initial = replace(initial, tally=max(tallies, key=lambda tally: tally.merges))
+    if uncounted := describe_uncounted_merges(initial.tally):
+        _log.warning("%s", uncounted)
     origin = plan.origin if initial.digest == plan.initial.digest else replace(plan.origin, ancestors="")
     # If nobody validates, nothing could ever replace a best model, so the latest one has to keep standing in for it.
     best = None if plan.earlier.best is None else initial
     return replace(plan, origin=origin, earlier=replace(plan.earlier, initial=initial, best=best, needs_vote=False))
+
+
+async def record_released_merges(home: Path, terms: Manifest, roster: Roster, contract: SwarmContract) -> None:
+    """Extend the founder's record of a swarm that it leaves, if that lacks the merge of one of the swarm's releases.
+
+    A later return to the release has no other source for its contributions. No peer may be writing the record.
+    """
+    released = [each.contract_round for each in roster.releases.values() if each.contract == terms.contract]
+    if not any(released):
+        return
+    try:
+        view = await contract.state()
+        writer = RecordWriter(record_path(home, terms), terms, view.salt, contract.rpc)
+        await trio.to_thread.run_sync(writer.open)
+        is_due = writer.round <= max(released)
+        while is_due:
+            for logs in await writer.read_new_logs(view.block_number):
+                await writer.append(logs, confirmed=not terms.settings.confirmations)
+            is_due = writer.has_more_blocks
+    except (SwarmError, OSError) as error:
+        _log.warning("Could not record the history of this swarm's releases: %s", error)
 
 
 def _count_released_merges(home: Path, terms: Manifest, roster: Roster, digest: Digest) -> Iterator[MergeTally]:

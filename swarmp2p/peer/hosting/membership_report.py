@@ -405,7 +405,10 @@ class _OrderReport:
         description = descriptions.get(order.action, order.action)
         is_open = order == self._roster.open_order(order.contract)
         is_visible = {STOP: view.phase is Phase.STOPPED, CONTINUE: view.round > order.round}.get(order.action)
-        if self._roster.outcomes.get(str(order.id)) or (is_open and is_visible):
+        has_taken_effect = self._roster.outcomes.get(str(order.id))
+        if has_taken_effect and order.action == RETURN and self._connected is not None:
+            return Order(order.action, description, "pending", "this peer to follow")  # It is still in the old swarm.
+        if has_taken_effect or (is_open and is_visible):
             return Order(order.action, description, "done")
         if not is_open:
             return Order(order.action, description, "cancelled")

@@ -185,7 +185,7 @@ def roll_back(
     )
     present = roster.open_order(terms.contract)
     if not (isinstance(present, Restoration) and (present.digest, present.release) == (order.digest, order.release)):
-        records.sign(order)
+        records.sign_order(order)
     write_release_index(records.home, records.roster.current.releases.values())
 
 

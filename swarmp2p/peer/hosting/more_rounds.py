@@ -134,6 +134,9 @@ class MoreRounds:
             return
         if ctx.view.phase is not Phase.STOPPED:
             await pause_training(ctx, self._records, self._exchange)
+        if find_order_to_return(ctx) != order:  # Another order has replaced it just before the pause.
+            await trio.to_thread.run_sync(self._records.pause, ctx.manifest.contract, 0)
+            return
         history = await self._read_history(order.contract_round)
         roster = ctx.site.roster.current
         plan = await trio.to_thread.run_sync(plan_return, ctx.site.home.path, ctx.manifest, roster, history, order)

@@ -46,7 +46,7 @@ from swarmp2p.peer.files.saved_models import (
 )
 from swarmp2p.peer.hosting.ending import pause_training
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.handover import HandoverPlan, History, plan_handover, plan_return
+from swarmp2p.peer.hosting.handover import HandoverPlan, History, plan_handover, plan_return, record_released_merges
 from swarmp2p.peer.hosting.home_repair import is_first_model_of
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, start_member
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
@@ -313,4 +313,5 @@ async def _read_chain(home: Home, terms: Manifest, contract: SwarmContract, star
     if NodeSettings.load(home.path).partners:  # A stored project may not have run with a roster yet.
         records.record_members(await contract.state(), {})
     await keep_expulsions(records, contract, terms, home.path)
+    await record_released_merges(home.path, terms, records.roster.current, contract)
     return await History.read(home.path, terms, contract, start_round)

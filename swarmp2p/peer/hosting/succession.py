@@ -39,7 +39,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.experiments import Restart, other_experiments, prepare_staging
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.founding_session import FoundingSession, Proposal, RosterFoundingSession
-from swarmp2p.peer.hosting.handover import HandoverPlan, sign_handover
+from swarmp2p.peer.hosting.handover import HandoverPlan, record_released_merges, sign_handover
 from swarmp2p.peer.hosting.model_conversion import convert_like
 from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
 from swarmp2p.peer.hosting.stated_settings import count_awaited_trainers
@@ -199,6 +199,8 @@ async def hand_over(
     NodeSettings.load(home.path).save_chain(folder)
     write_file_readable_by_others(folder / MANIFEST_FILE, render(founded))
     await ctx.hooks.prepare_to_restart()
+    await ctx.hooks.close_record()
+    await record_released_merges(home.path, own, records.roster.current, ctx.contract)
     raise Restart(name)
 
 

@@ -3,21 +3,31 @@
 import contextlib
 import json
 import math
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+import trio
 
 from interop.support.cli_runner import run_in_process, wait_until
 from interop.support.counting_learner import CountingLearner
-from swarmp2p import ConfigError, ContentUnavailable, FounderHome, SwarmError, load_merged_model, load_weights
-from swarmp2p.control.audit.record_tally import RecordTally
-from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p import (
+    ConfigError,
+    ContentUnavailable,
+    FounderHome,
+    LearnerFailed,
+    SwarmError,
+    load_merged_model,
+    load_weights,
+)
 from swarmp2p.core.errors import BallotRefused
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.ml.merge.tensors import write_weights
-from swarmp2p.peer.hosting import ending
+from swarmp2p.peer.hosting import ending, succession
 from swarmp2p.peer.record import merged_models
+from swarmp2p.peer.record.history_recorder import HistoryRecorder
+from swarmp2p.peer.round import train
 from tests.peer.guest_support import real_peers
 from tests.peer.hosting.homes import Homes
 from tests.peer.hosting.test_cofounders import found, wait_for_decision
@@ -47,6 +57,8 @@ def test_a_release_outlasts_the_rounds_and_a_rollback_returns_to_it(tmp_path, mo
         allow_rounds(learners, 2)
         homes.wait_for(2, "founder", "south")
         tested = next(founder.models())
+        for peer in (founder, south):  # The record keeps its latest model, until a later round deletes that.
+            wait_until(lambda peer=peer: peer._query_peer(lambda each: discarded not in each.context.record.heads))
         allow_rounds(learners, 5)
         homes.wait_for(5, "founder", "south")
 
@@ -214,10 +226,9 @@ def test_a_return_to_a_release_keeps_its_contributions(tmp_path, way):
         founder.release("v1")
         learner.limit = 4
         homes.wait_for(4, "founder")
-        if way == "roll_back":  # Only the record is left of an earlier contract.
-            record = RecordTally(tmp_path / "founder", load_manifest(tmp_path / "founder/swarm.toml"))
-            wait_until(lambda: record.read_stored().merges >= 2)
         founder.close()
+        for record in tmp_path.glob("founder/record/*"):  # The record may lag behind by any number of rounds.
+            record.unlink()
 
         learner = CountingLearner(1, limit=0, best=99)
         start_from = "default:v1" if way == "start_from" else "default"
@@ -225,6 +236,26 @@ def test_a_return_to_a_release_keeps_its_contributions(tmp_path, way):
         if way == "roll_back":  # The release is now from an earlier contract.
             founder.roll_back("v1")
             wait_until(lambda: [order.state for order in founder.orders()] == ["done"])
+        learner.limit = 9
+        (contribution,) = founder.run().contributions
+        assert homes.count("founder") == 3
+    assert (contribution.merges, contribution.possible_merges) == (3, 3)
+
+
+def test_a_release_keeps_its_contributions_although_the_record_lagged_at_a_rollback(tmp_path, monkeypatch):
+    monkeypatch.setattr(HistoryRecorder, "_is_scan_due", lambda recorder: False)
+    learner = CountingLearner(1, limit=1, best=99)
+    with Homes(tmp_path) as homes:
+        founder = homes.create(learner, members=1, rounds=3, sync_interval=1)
+        homes.wait_for(1, "founder")
+        founder.release("v1", "latest")
+        learner.limit = 2
+        homes.wait_for(2, "founder")
+        founder.release("v2", "latest")
+        learner.limit = 0
+        for name in ("v1", "v2"):  # At the second rollback, the release is from an earlier contract.
+            founder.roll_back(name)
+            wait_until(lambda: all(order.state == "done" for order in founder.orders()))
         learner.limit = 9
         (contribution,) = founder.run().contributions
         assert homes.count("founder") == 3
@@ -267,6 +298,44 @@ def test_a_running_app_gets_tickets_and_weight_limits_from_its_home(tmp_path):
         assert [each.max_weight for each in home.members()] == [None, None]
         with pytest.raises(ConfigError, match="only the founder manages"):
             FounderHome(tmp_path / "apac")
+
+
+def test_a_member_whose_learner_exceeds_its_limit_trains_once_that_is_raised(tmp_path, monkeypatch):
+    with Homes(tmp_path) as homes:
+        founder = homes.create(CountingLearner(1, limit=9), members=2, rounds=1, sync_interval=1)
+        ticket = founder.ticket("south", max_weight=5)
+        with monkeypatch.context() as patch:
+            patch.setattr(train, "WEIGHT_LIMIT_WAIT", 0)
+            with pytest.raises(LearnerFailed, match="limit_weight"), Homes(tmp_path) as first_start:
+                first_start.join("south", CountingLearner(2, limit=9), ticket).run()
+        founder.limit_weight("south", 50)
+        result = homes.join("south", CountingLearner(2, limit=9)).run()
+    assert [each.merge_share for each in result.contributions] == pytest.approx([1 / 3, 2 / 3])
+
+
+def test_no_order_is_lost_in_the_middle_of_a_rollback(tmp_path, monkeypatch):
+    is_leaving, may_leave = threading.Event(), threading.Event()
+
+    async def hold_back(*arguments):
+        is_leaving.set()
+        await trio.to_thread.run_sync(may_leave.wait)
+
+    monkeypatch.setattr(succession, "record_released_merges", hold_back)
+    learner = CountingLearner(1, limit=1)
+    with Homes(tmp_path) as homes:
+        founder = homes.create(learner, members=1, rounds=None, sync_interval=1)
+        homes.callback(may_leave.set)
+        homes.wait_for(1, "founder")
+        founder.release("v1", "latest")
+        founder.roll_back("v1")
+        is_leaving.wait()
+        assert [order.state for order in founder.orders()] == ["pending"]
+        with pytest.raises(ConfigError, match="in the middle of a rollback"):
+            founder.stop_swarm()
+        may_leave.set()
+        wait_until(lambda: [order.state for order in founder.orders()] == ["done"])
+        founder.stop_swarm()
+        assert founder.run().reason == "vote"
 
 
 def test_co_founders_release_limit_and_return_only_together(tmp_path):
