@@ -39,11 +39,13 @@ INVALID_SIGNER_ADDRESS: Address = bytes(20)
 class MemoryChain:
     """An in-memory chain on which the peers of one process share a Python model of the swarm's smart contract.
 
-    Each call is mined immediately. Block times come from the `now` function.
+    Each call is mined immediately, unless `latency` is set. Block times come from the `now` function.
     """
 
     def __init__(self, config: Config, now: Callable[[], float], address: Address = MEMORY_CONTRACT_ADDRESS) -> None:
         self._now = now
+        self.latency = 0.0
+        """The seconds that a transaction takes if the round awaits its sender."""
         self.address = address
         """The address of the swarm's contract."""
         prefix = b"memory chain" if address == MEMORY_CONTRACT_ADDRESS else address
@@ -170,7 +172,9 @@ class InMemorySwarmContractClient:
         return [recover_vote_or_invite_signer(digest, signature) or INVALID_SIGNER_ADDRESS for signature in signatures]
 
     async def _send(self, call: Callable[[ContractModel], None], sent: DecodedContractCall | None = None) -> Receipt:
-        await trio.lowlevel.checkpoint()
+        model = self._chain.model
+        is_delayed = self._chain.latency and model.wait_for >> model.member_of(self.account).index & 1
+        await trio.sleep(self._chain.latency if is_delayed else 0)
         return self._chain.transact(call, sent)
 
     async def enrol(self, invite: Invite, signatures: Sequence[bytes], addresses: Sequence[str]) -> Receipt:

@@ -68,6 +68,12 @@ SHORT_TIMEOUT_PEER_SETTINGS = PeerSettings(
 )
 """Local settings with very short timeouts, for peers that are microseconds apart."""
 SECONDS_PER_YEAR = 365 * 86_400
+PACED_CHAIN_LATENCY = 0.001
+"""The virtual seconds before a transaction of a swarm with a pace is mined.
+
+All members begin such a round at the same instant, and the clock moves only when none can do more. So no race decides
+whether a member has the merged model when a test cuts it off, or whether its first update afterward is in time.
+"""
 
 
 @dataclass
@@ -112,6 +118,8 @@ class MemorySwarm:
         self._virtual_time = VirtualTime.current()
         self._now = time.time if self._virtual_time is None else self._virtual_time.now
         self.chain = MemoryChain(self.manifest.config(), self._now)
+        if self._virtual_time is not None and self.manifest.every:
+            self.chain.latency = PACED_CHAIN_LATENCY
         self._rngs: dict[str, IsolatedRng] = {}
         self._trials: defaultdict[str, Trial] = defaultdict(Trial)
 

@@ -110,6 +110,28 @@ async def test_the_clock_jumps_while_a_member_that_is_cut_off_waits_for_updates(
         swarm.network.heal()
 
 
+@pytest.mark.integration
+async def test_a_partition_of_a_paced_swarm_always_costs_the_same_rounds(autojump_clock):
+    names, included = ["north", "south", "east"], []
+
+    async def train(name):
+        async with swarm.peer(name, learner(names.index(name))) as peer:
+            await peer.run()
+
+    opening = open_memory_swarm(learner(1.0), names, rounds=6, every=120, metric="accuracy")
+    async with opening as swarm, trio.open_nursery() as nursery:
+        for name in names[1:]:
+            nursery.start_soon(train, name)
+        async with swarm.peer("north", learner(0.0)) as north:
+            async for round_ in north.rounds():
+                included.append(round_.included)
+                if round_.merged_rounds == 1:
+                    swarm.cut_off("east")
+                if round_.merged_rounds == 4:
+                    swarm.network.heal()
+    assert included == [3, 2, 2, 2, 2, 3]  # Round 5 began without east.
+
+
 def test_skipped_pauses_count_toward_the_timeout():
     with pytest.raises(SwarmWaiting, match="has not stopped after 5 s"):
         run_memory_swarm(
