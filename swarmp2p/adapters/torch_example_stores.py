@@ -44,7 +44,8 @@ class BufferStoreCheck(ExampleStoreCheck):
             self.after_batch({name: _version(getattr(*self._places[name])) for name in self.names})
 
     def _checksum(self, name: str) -> list[NDArray[Any]]:
-        buffer = torch.atleast_1d(getattr(*self._places[name]).detach().resolve_conj())
+        buffer = getattr(*self._places[name]).detach().resolve_conj()
+        buffer = buffer if buffer.ndim else buffer[None]
         values = buffer.real if buffer.is_complex() else buffer
         bits = values.view(CHECKSUM_DTYPE_BY_ITEM_SIZE[values.element_size()])
         return [sums.cpu().numpy() for sums in checksum_slots(bits.int() if bits.element_size() < 4 else bits)]
