@@ -201,6 +201,9 @@ class Participation:
         self.last_round = number
         ctx.has_served_final_model = False  # If it had, the members have reopened the swarm.
         self._timer.finish_round(number)
+        if self._has_later_merges(number):  # A `Round` would have the numbers and the updates of another merge.
+            ctx.notify_change()
+            return
         now = trio.current_time()
         learner = ctx.site.learner
         round_ = Round(
@@ -222,6 +225,14 @@ class Participation:
         self._trained_before = learner.training_seconds
         self._rounds.add(round_)
         ctx.notify_change()
+
+    def _has_later_merges(self, number: int) -> bool:
+        """Return whether the swarm has merged again after one of the contract's rounds, even if a vote has discarded that."""
+        summary = self.context.summarize()
+        model_round = summary.round_of_model(number)
+        if model_round is None:  # The history is still missing. A model to which a vote has returned counts as judged.
+            return self.context.view.judged_round >= number
+        return model_round < summary.rounds
 
     def status(self) -> Status:
         """Return the status with the contract's own round numbers, which commands compare with the chain."""

@@ -778,6 +778,8 @@ class SwarmPeer:
         Any number of loops can run at once. Each gets all rounds from its start on, and also any earlier rounds that no
         loop has received. No round is lost before the first loop or between two loops.
 
+        A return to an earlier model is no round, not even for a peer that starts from that model.
+
         Returns:
             An async iterator that yields each round once.
         """
