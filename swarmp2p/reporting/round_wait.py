@@ -9,6 +9,7 @@ from typing import Any
 
 from swarmp2p.common.identity import keccak256
 from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest_schema import hides_only_sums
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.decisions.waits import find_wait, owners_needed_for_masking
@@ -71,7 +72,10 @@ class RoundWait:
         report = None if tickets else _read_report(peer_status or {}, view)
         if report is None and (wait := find_wait(view, store, config, terms.settings, time.time(), keccak256)):
             revoked = _read_revoked_names(home, config) if missing else []
-            report = report_wait(wait, view, config, name_of=name_of, tickets=tickets, revoked=revoked)
+            is_fit = hides_only_sums(terms.rule)
+            report = report_wait(
+                wait, view, config, name_of=name_of, tickets=tickets, revoked=revoked, is_table_fit=is_fit
+            )
             if wait.reason is WaitReason.UPDATES and len(wait.members) > 1 and not (peer_status or {}).get("running"):
                 report = replace(report, hint=report.hint or _UNKNOWN_CAUSE_HINT)
         required = sorted(owners_needed_for_masking(view, store, config))

@@ -63,3 +63,13 @@ def test_a_revoked_site_is_no_problem_unless_it_has_a_new_ticket():
     assert (each.text, each.is_problem) == ("1 of 4 members to join (revoked: east)", False)
     assert "revoke(" not in each.hint
     assert report(joining, view, revoked=["east"], tickets=["east"]).is_problem
+
+
+@pytest.mark.parametrize("is_table_fit", [True, False])
+def test_a_table_fit_that_lacks_a_site_names_the_next_fit_instead_of_going_on_without_masks(is_table_fit):
+    wait = Wait(WaitReason.MASKING_PARTNERS, (AwaitedMember(address(2), MemberState.OFFLINE),))
+    config = replace(CONFIG, mask_group=1, min_updates=3)
+    hint = report(wait, collecting(3, 0b11), config, is_table_fit=is_table_fit).hint
+    assert hint.startswith("Secure aggregation needs the updates of 3 members. Start the missing ones")
+    assert ("`swarmp2p open --again`" in hint) is is_table_fit
+    assert ("without masks" in hint) is not is_table_fit

@@ -8,6 +8,7 @@ from functools import cache
 from swarmp2p import timeouts
 from swarmp2p.common.durations import format_duration
 from swarmp2p.common.identity import keccak256
+from swarmp2p.control.terms.manifest_schema import hides_only_sums
 from swarmp2p.core.decisions.waits import find_wait
 from swarmp2p.core.pacing import training_start_time
 from swarmp2p.core.wait_reasons import MemberState, Wait, WaitReason
@@ -52,6 +53,7 @@ def report_current_wait(ctx: Context, tickets: Sequence[str] = ()) -> WaitReport
         tickets=tickets,
         revoked=ctx.site.roster.current.names_without_successor if wait.reason is WaitReason.JOINING else (),
         unix_offset=ctx.clock.unix_offset,
+        is_table_fit=hides_only_sums(ctx.manifest.rule),
     )
 
 

@@ -51,6 +51,15 @@ _STATE_NOTES: Mapping[MemberState, str] = {
     MemberState.OFFLINE: "not connected",
     MemberState.LEFT: "no longer a member",
 }
+_MISSING_MASKING_PARTNER_HINT = (
+    "Start the missing ones, or add one. To go on without masks, the others must consent. "
+    "See docs/guides/training/privacy.md."
+)
+_MISSING_FIT_SITE_HINT = (
+    "Start the missing ones, because a table's fit cannot go on with other sites. If one has withdrawn, a project's "
+    "founder starts the next fit with `swarmp2p open --again` and the remaining partners' names. In a consortium, "
+    "propose a new study."
+)
 _FIRST_ROUND_REASONS = (WaitReason.JOINING, WaitReason.PROMISED_MEMBERS)
 _ABSENT_STATES = (MemberState.UNAVAILABLE, MemberState.OFFLINE, MemberState.LEFT)
 _WAITS_FOR_MASKED_UPDATES = (
@@ -120,6 +129,7 @@ def report_wait(
     tickets: Sequence[str] = (),
     revoked: Sequence[str] = (),
     unix_offset: float = 0.0,
+    is_table_fit: bool = False,
 ) -> WaitReport:
     """Put a wait into words.
 
@@ -132,6 +142,7 @@ def report_wait(
         tickets: The names on the tickets whose holders have not joined, as far as this site knows them.
         revoked: The names of the sites that the founder has revoked, and that have no successor in the swarm.
         unix_offset: The seconds to add to the wait's limit to get Unix time.
+        is_table_fit: Whether the swarm fits the default model for tables, which keeps its sites and its masks.
     """
 
     def describe(member: AwaitedMember) -> str:
@@ -158,10 +169,8 @@ def report_wait(
             # Only the founder knows whether there is another ticket.
             hint = hint and "Unless the founder has issued another ticket, the round starts after `collect_timeout`."
     if _lacks_members_for_masks(wait, view, config):
-        hint = (
-            f"Secure aggregation needs the updates of {config.min_updates} members. Start the missing ones, or add one. "
-            "To go on without masks, the others must consent. See docs/guides/training/privacy.md."
-        )
+        advice = _MISSING_FIT_SITE_HINT if is_table_fit else _MISSING_MASKING_PARTNER_HINT
+        hint = f"Secure aggregation needs the updates of {config.min_updates} members. {advice}"
     states = {member.state for member in wait.members}
     # A member without data is normal, unless the round cannot continue without it.
     is_blocked = MemberState.UNAVAILABLE in states and wait.until is None
