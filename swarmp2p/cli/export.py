@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from swarmp2p.reporting.model_export import ExportedModel
 
 _MODEL_FILES_OF_PEER = (INITIAL_MODEL_FILE, "residual.safetensors")
+_COMPLETE_MODEL_HINT = "To get the complete model, call `load_weights(HOME)` with this member's home directory."
 
 
 @click.command("export")
@@ -154,7 +155,7 @@ def export_command(
     if terms is not None and not (model.tally and model.tally.is_wholly_uncounted):
         roles = KnownRoles.read(home, terms.contract)
         contributions = roles.list_contributions(model.summary, model.tally, terms, names, read_invitees(home, terms))
-    model_warnings = [*model_warnings, *filter(None, [model.warning if kind == default else ""])]
+    model_warnings = [*model_warnings, *filter(None, [model.warning])]
     program = kind_of_model(() if out_dir else read_schema(expand_user(out)).by_name())
     body = {
         "file": str(out),
@@ -180,12 +181,13 @@ def export_command(
         subject = f"the release {model.release}"
     if out_dir is None and read_file_stage(expand_user(out)) not in (None, Stage.FINISHED):
         subject = "the model of an unfinished fit"
+    missing_layers = describe_missing_layers(out, model.missing_layers)
     print_result(
         as_json,
         body,
         f"Wrote {subject} to {out}: {_describe_model(model.merged, model.cid)}.",
         *([model.best_note] if model.best_note and program.has_best_model and kind == "best" else []),
-        *filter(None, [describe_missing_layers(out, model.missing_layers)]),
+        *([f"{missing_layers} {_COMPLETE_MODEL_HINT}"] if missing_layers else []),
         *(f"  {each}" for each in contributions),
         *filter(None, [describe_uncounted_merges(model.tally)]),
     )

@@ -262,6 +262,7 @@ async def test_every_way_to_a_model_gives_all_of_it_or_refuses(autojump_clock, t
     assert_restores(streamed, latest)
     output = CliRunner().invoke(export_command, ["--home", str(home), "--out", str(out)]).output
     assert ("lacks the personal layers" in output) == (kind in INCOMPLETE)
+    assert ("`load_weights(HOME)`" in output) == (kind in INCOMPLETE)
     assert out.read_bytes() == exported.read_bytes()
     torch.testing.assert_close(load_weights(out, shared_only=True), load_weights(home, shared_only=True))
     if kind in INCOMPLETE:

@@ -15,6 +15,7 @@ from swarmp2p.common.state_files import save_command_state
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.tied_tensors import TIED_TENSORS_METADATA_KEY
+from swarmp2p.peer.files.model_comparison import ModelComparison, save_comparison
 from swarmp2p.reporting import model_export
 from tests.cli.released_homes import extract, run  # noqa: F401
 
@@ -196,3 +197,15 @@ def test_the_footer_of_the_report_has_the_same_round_as_the_export(tmp_path, run
     project = extract("masked_table_projects", tmp_path / "sites") / "founder/heart"
     end = re.search(r"ends in round \d+ \(the contract", run("report", "--offline", cwd=project).err)[0]
     assert end in (project / "report/report.html").read_text().partition("<footer")[2]
+
+
+@pytest.mark.parametrize("worse", ["latest", "best"])
+@pytest.mark.parametrize("kind", ["latest", "best"])
+def test_a_model_that_is_clearly_worse_at_this_site_has_a_warning(home, run, kind, worse):
+    latest, best = (copies(home, each)[1].name for each in ("latest", "best"))
+    scores = (0.4, 0.9) if worse == "latest" else (0.9, 0.4)
+    save_comparison(home, ModelComparison("accuracy", worse, latest, best, *scores))
+    done = run("export", "--home", home, f"--{kind}", "--json")
+    assert len(done.json["warnings"]) == (kind == worse)
+    assert all(f"the {worse} model is clearly worse" in each for each in done.json["warnings"])
+    assert ("its accuracy is 0.4, against 0.9" in done.err) == (kind == worse)
