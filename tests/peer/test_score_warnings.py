@@ -124,3 +124,51 @@ def test_the_peak_model_is_kept_from_a_collapse_until_the_best_one_has_recovered
         kept.append(monitor.peak.contract_round if monitor.has_collapsed else None)
     assert kept == [None] * 8 + [6, 6, None, None]
     assert monitor.peak == (bytes([12]), 12, 0.95)
+
+
+def find_kept_model(metric, scores, *, rejected=(), joined=0, partial=()):
+    """Return the last good model. All but the `rejected` rounds' models become the best, and a site joins in `joined`."""
+    monitor = ScoreMonitor(metric)
+    best_round = 1
+    for round_, score in enumerate(scores, 1):
+        best = scores[best_round - 1] if round_ > 1 else None
+        merge = {"included": 0b111 if round_ >= joined else 0b11, "is_partial": round_ in partial}
+        monitor.add(round_, score, best_round, best, best_model=bytes([best_round]), **merge)
+        best_round = best_round if round_ in rejected else round_
+    return monitor.peak if monitor.has_collapsed else None
+
+
+EARLY_COLLAPSE = [0.33, 0.21, 0.19, 1.6, 2.47, 2.44, 2.63, 2.16]
+
+
+@pytest.mark.parametrize(
+    ("metric", "scores", "rejected", "good_round"),
+    [
+        (LOSS, EARLY_COLLAPSE, (), 3),
+        (LOSS, EARLY_COLLAPSE, (4,), 3),
+        (LOSS, EARLY_COLLAPSE, (4, 5), 3),
+        (LOSS, [0.33, 0.21, 0.19, 0.195, 1.6, 2.47, 2.44], (), 4),
+        (LOSS, [0.4, 0.3, 0.2, 1.01, 1.01], (), 3),
+        (ACCURACY, [0.91, 0.92, 0.935, 0.36, 0.17, 0.1, 0.07], (), 3),
+    ],
+)
+def test_a_sudden_collapse_in_an_early_round_leaves_a_way_back(metric, scores, rejected, good_round, caplog):
+    kept = find_kept_model(metric, scores, rejected=rejected)
+    assert kept == (bytes([good_round]), good_round, scores[good_round - 1])
+    assert caplog.text.count("chosen a best model that is far worse") == 1
+
+
+@pytest.mark.parametrize(
+    ("metric", "scores", "options"),
+    [
+        pytest.param(LOSS, [0.4, 0.3, 0.2, 0.99, 0.99], {}, id="within three ranges"),
+        pytest.param(ACCURACY, [1.0, 1.0, 1.0, 0.6, 0.6, 0.6, 0.6], {}, id="the model knew only this site's class"),
+        pytest.param(LOSS, [0.1, 0.11, 0.12, 0.5, 0.6, 0.6, 0.6], {}, id="fine-tuning moves away from this site"),
+        pytest.param(LOSS, [1.87, 1.53, 1.81, 3.86, 3.0, 2.14, 2.84], {}, id="a swing"),
+        pytest.param(LOSS, EARLY_COLLAPSE, {"joined": 4}, id="a site joins"),
+        pytest.param(LOSS, EARLY_COLLAPSE, {"partial": (3,)}, id="a large site was away"),
+        pytest.param(LOSS, [0.33, 0.21, 0.19, 1.6, 0.25, 0.3, 0.33, 0.33], {"rejected": (4,)}, id="outvoted"),
+    ],
+)
+def test_an_early_model_is_no_reference_in_a_healthy_swarm(metric, scores, options):
+    assert find_kept_model(metric, scores, **options) is None

@@ -497,6 +497,7 @@ class ModelLoader:
                 number=number,
                 best_model=view.best,
                 is_partial=is_partial,
+                included=view.included,
             )
             await keep_good_model(ctx, line.monitor)
             finding = line.best_score.record(head, metric, view.best)

@@ -8,7 +8,7 @@ from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.control.terms.metric_direction import describe_reversed_direction
 from swarmp2p.core.best_model import score_gain
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.types import Digest
+from swarmp2p.core.types import Bitmap, Digest
 from swarmp2p.peer.files.good_model import LastGoodModel
 
 _log = logging.getLogger(__name__)
@@ -29,6 +29,8 @@ REMEMBERED_SCORES = 5
 """The number of recent scores, all of which must be far better than a collapsed one, so that a swing is no collapse."""
 MIN_SCORES_BEFORE_COLLAPSE = 3
 """The number of positive scores that suffices. A loss needs all remembered ones, to have a range."""
+MIN_EARLY_JUMP_IN_RANGES = 3
+"""The multiple of its range by which a score must fall behind the first one to have collapsed in an early round."""
 NEGLIGIBLE_DECLINE = 0.01
 """The relative decline from one best model to the next below which a member's score has settled."""
 LARGE_SITE_SHARE = 1 / 3
@@ -76,6 +78,9 @@ class ScoreMonitor:
         """The best model's last score, while that model was provisional and for as long as it has kept falling since."""
         self._partial_rounds: set[int] = set()
         """The rounds in `_scores_by_round` whose merges have left out a large site."""
+        self._included: Bitmap = 0
+        self._is_peak_provisional = False
+        """Whether `peak` is an early model, which is a reference only for the vote on the collapsed model after it."""
         self.peak: LastGoodModel | None = None
         self.has_collapsed = False
         if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
@@ -104,6 +109,7 @@ class ScoreMonitor:
         number: int = 0,
         best_model: Digest = b"",
         is_partial: bool = False,
+        included: Bitmap = 0,
     ) -> None:
         """Record the score of a round's merged model, and warn about it if necessary.
 
@@ -116,11 +122,21 @@ class ScoreMonitor:
             number: The round as people read it, if that differs from `round_`.
             best_model: The digest of the swarm's best model.
             is_partial: The result of `lacks_large_site` for this round.
+            included: The members whose updates the round has merged.
         """
         has_site_returned = not is_partial and max(self._scores_by_round, default=0) in self._partial_rounds
         if not has_site_returned and self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
             self._warn_of_collapse(number or round_, score)
-        self._check_best_model(best_model, best_round, best, is_early=(number or round_) <= REMEMBERED_SCORES)
+        is_early = (number or round_) <= REMEMBERED_SCORES
+        was_provisional = self._is_peak_provisional and self.peak == (best_model, best_round, best)
+        self._check_best_model(best_model, best_round, best, is_early=is_early)
+        self._is_peak_provisional = False
+        if is_early and best is not None and not self.has_collapsed and best_round not in self._partial_rounds:
+            has_collapsed = was_provisional or (included == self._included and self._is_early_collapse(score))
+            if has_collapsed and self._is_far_worse(score, best):
+                self.peak = LastGoodModel(best_model, best_round, best)
+                self._is_peak_provisional = True
+        self._included = included
         self._scores_by_round = {best_round: best, round_: score}
         self._partial_rounds &= {best_round}
         if is_partial:
@@ -141,6 +157,20 @@ class ScoreMonitor:
         # A loss near zero can multiply without harm, so it must also lose a tenth of its progress.
         return drop > max(LARGE_LOSS_INCREASE * abs(reference), self._largest_magnitude / 10)
 
+    def _is_early_collapse(self, score: float) -> bool:
+        """Return whether a score that has been improving loses several times its whole progress at once.
+
+        At a biased site of a healthy swarm, the score declines step by step, swings, or has never improved.
+        """
+        scores = self._scores
+        if len(scores) < MIN_SCORES_BEFORE_COLLAPSE:
+            return False
+        score_range = max(scores) - min(scores)
+        has_improved = self._gain(scores[-1], scores[0]) > score_range / 2
+        has_swung = any(is_clearly_worse(new, old, self._metric) for old, new in pairwise(scores))
+        is_sudden = self._gain(scores[0], score) > MIN_EARLY_JUMP_IN_RANGES * score_range
+        return has_improved and not has_swung and is_sudden and self._is_far_worse(score, scores[0])
+
     def _warn_of_collapse(self, round_: int, score: float) -> None:
         _log.warning(
             "Round %d: the merged model's %s on %s has collapsed from %.3g to %.3g. Check the members' data for an "
@@ -158,6 +188,7 @@ class ScoreMonitor:
         The first models do not count, because one that has not yet learned the other sites' classes can suit a biased site.
         The same goes for those that were merged without a large site, so the peak from before its absence stays.
         Nor do the next ones count while the score falls from each to the next, as it does in a swarm that learns slowly.
+        An early model counts only if the same members' next model has collapsed at once.
         """
         peak = self.peak
         if self.has_collapsed and peak is not None:
@@ -180,7 +211,7 @@ class ScoreMonitor:
         has_same_data = best == earlier_score
         is_settling = is_early or best_round in self._partial_rounds or self._keeps_falling(best)
         self._settling_score = best if is_settling else None
-        if best is None or is_early or not has_same_data:
+        if best is None or is_early or self._is_peak_provisional or not has_same_data:
             self.peak = peak = None
         if best is not None and not is_settling and (peak is None or self._gain(best, peak.score) >= 0):
             self.peak = LastGoodModel(model, best_round, best)
