@@ -130,7 +130,8 @@ def test_export_writes_the_same_bytes_as_the_peer(swarm, run, tmp_path, name, ki
     flags = ["--latest"] if kind == "latest" else []
     done = run("export", "--home", swarm.folder / name, "--out", tmp_path / "model", "--json", *flags)
     assert (done.json["round"], done.json["final"]) == (round_, True)
-    assert done.json["warnings"] == []
+    assert len(done.json["warnings"]) == (kind == "latest")
+    assert all("the latest model is clearly worse" in each for each in done.json["warnings"])
     assert done.err.splitlines() == [f"Warning: {each}" for each in done.json["warnings"]]
     assert (tmp_path / "model").read_bytes() == (swarm.folder / f"{kind}.safetensors").read_bytes()
 
