@@ -12,20 +12,22 @@ from pathlib import Path
 
 from revisions import RELEASED, checkout, run_script
 
+_SERIALIZED_SINCE_0_6 = (
+    "RoundContribution.bytes_served Status.doing LedgerEntry.noise AuditDiscrepancy.expected CheckResult.mends "
+    "RelayStats.copied IssuedTicket.secret IssuedInvitationTicket.days MembershipOffer.terms "
+    "NodeSettings.partners DisplayTable.title EstimateWithConfidenceInterval.low SimulatedRound.number "
+    "SharedAnalysisSettings.analysis ModelInfo.one_vs_rest FixedPointLayer.bias FixedPointNetwork.layers "
+    "FixedPointHmm.emission LocalApproval.dataset StudyRunSettings.params RunRow.by_site SettingRow.sd "
+    "Comparison.maximize _Plan.steps_left CalibrationPoint.risk_from IssuedConsortiumTicket.replaces "
+    "RoundLog.repeats TrainingScriptChange.cid ConfusionCounts.true_positives ChainHealth.spare Round.leaders "
+    "BestModel.cid Result.reason Event.kind ExportedModel.has_stopped _Checkpoint.block RoundTimes.transferring "
+    "StandingResponse.standing Contribution.merge_share PretrainedLayout.is_peft_model LinePosition.salt "
+    "StandingRequest.observer HistoryRequest.roster_digest HistoryResponse.is_outdated _Progress.tally "
+    "MergeTally.owners MemberTally.key ModelComparison.worse OpenQuestion.partners WaitReport.is_problem "
+)
 SERIALIZED_CLASSES = {
-    "116b3d5b": (
-        "RoundContribution.bytes_served Status.doing LedgerEntry.noise AuditDiscrepancy.expected CheckResult.mends "
-        "RelayStats.copied IssuedTicket.secret IssuedInvitationTicket.days MembershipOffer.terms "
-        "NodeSettings.partners DisplayTable.title EstimateWithConfidenceInterval.low SimulatedRound.number "
-        "SharedAnalysisSettings.analysis ModelInfo.one_vs_rest FixedPointLayer.bias FixedPointNetwork.layers "
-        "FixedPointHmm.emission LocalApproval.dataset StudyRunSettings.params RunRow.by_site SettingRow.sd "
-        "Comparison.maximize _Plan.steps_left CalibrationPoint.risk_from IssuedConsortiumTicket.replaces "
-        "RoundLog.repeats TrainingScriptChange.cid ConfusionCounts.true_positives ChainHealth.spare Round.leaders "
-        "BestModel.cid Result.reason Event.kind ExportedModel.has_stopped _Checkpoint.block RoundTimes.transferring "
-        "StandingResponse.standing Contribution.merge_share PretrainedLayout.is_peft_model LinePosition.salt "
-        "StandingRequest.observer HistoryRequest.roster_digest HistoryResponse.is_outdated _Progress.tally "
-        "MergeTally.owners MemberTally.key ModelComparison.worse OpenQuestion.partners WaitReport.is_problem "
-    ),
+    "116b3d5b": _SERIALIZED_SINCE_0_6,
+    "6df330c9": _SERIALIZED_SINCE_0_6 + "IndexedRelease.rule ProtocolRefusal.protocol DevicePass.ticket",
 }
 """The dataclasses and named tuples that each release writes by field name, as they were called in that release.
 

@@ -12,7 +12,7 @@ FROM_IMPORT = re.compile(r"\bfrom (swarmp2p[\w.]*) import (\([^)]*\)|\w+(?: as \
 DOTTED_PATH = re.compile(r"(?<![\w./-])swarmp2p(?:[.:]\w+)+")
 NOT_IMPORT_PATHS = re.compile(
     r"swarmp2p\.(adapter|auto|base|chat_template|classes|columns|complex|constants|crc32|frozen|inputs|instructions\.1"
-    r"|labels|lookups|pretrained|state|tied|tokenizer|untrained|vocabulary|wrapped|xgboost)"
+    r"|labels|lookups|masks|pretrained|state|tied|tokenizer|untrained|vocabulary|wrapped|xgboost)"
     r"|swarmp2p\.merge_rules|swarmp2p:(latest|\d.*)"
 )
 """The metadata keys and tensor names in model files, a group of entry points, and the tags of container images."""
