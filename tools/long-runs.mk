@@ -179,7 +179,7 @@ accept-release-failures: $(VENV) $(NODE) $(VALIDATOR) ## Release set: a killed l
 		"tests/peer/round/test_merge_rules.py::test_only_robust_rules_withstand_one_byzantine_member_of_five[trimmed_mean-True]"
 	$(BIN)/python -m interop.acceptance.chaos 4 --first 4
 
-accept-release-upgrades: $(VENV) ## Release set: members upgrade one at a time, and an earlier release's fleet resumes
+accept-release-upgrades: $(VENV) $(VALIDATOR) ## Release set: members upgrade one at a time, and an earlier release's fleet resumes
 	$(JOURNEYS) \
 		interop/compatibility/test_fleet_upgrade.py::test_a_fleet_upgrades_one_device_at_a_time \
 		interop/compatibility/test_released_hosted.py::test_a_fleet_resumes_and_admits_the_holder_of_its_unused_ticket

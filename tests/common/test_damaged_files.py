@@ -86,7 +86,7 @@ def test_a_changed_value_in_the_chains_state_is_found(tmp_path):
     EmbeddedChain(tmp_path, DEFAULT_CHAIN_ID).close()
     require_intact_chain(tmp_path)
     with closing(sqlite3.connect(tmp_path / "chain.sqlite")) as db, db:
-        key, value = db.execute("SELECT k, v FROM kv WHERE length(k) = 32").fetchone()
+        key, value = db.execute("SELECT k, v FROM kv WHERE length(k) = 32 AND length(v) > 0").fetchone()
         db.execute("UPDATE kv SET v = ? WHERE k = ?", (value[:-1] + bytes([value[-1] ^ 1]), key))
     with pytest.raises(DamagedFile, match=r"chain\.sqlite is damaged.*recover=True"):
         require_intact_chain(tmp_path)
